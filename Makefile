@@ -22,7 +22,9 @@ help:
 demo: $(STAMP)
 	$(BIN)/gossamer demo
 
+# Hundreds of processes import the package. Without compiled files each would compile it again.
 test: $(STAMP)
+	$(BIN)/python -m compileall -q src
 	$(BIN)/python -m pytest -n 2 --dist worksteal
 
 lint: $(STAMP)

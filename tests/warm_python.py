@@ -127,14 +127,21 @@ def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
         return
+    import importlib
+    import pkgutil
+
     import torch
     import torch._dynamo  # which the first optimizer of a training loop imports
 
+    import gossamer
     from gossamer.cluster.job import Job
     from gossamer.methods import DiLoCo
     from gossamer.training.problems import TinyMLP
     from gossamer.training.settings import Training
 
+    for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
+        if module.name not in ("gossamer.__main__", "gossamer.integrations"):
+            importlib.import_module(module.name)
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)
