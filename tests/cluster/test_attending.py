@@ -28,6 +28,14 @@ RUN: dict[str, Any] = {
 
 Start = Callable[..., Cluster]
 
+COLD_PYTHON = sys.executable
+# On a machine that trains, importing PyTorch takes ten seconds and more.
+STATUS_WITHOUT_TORCH = """
+import sys
+from gossamer import cli
+assert cli.run(["status", "run"]) == 0 and "torch" not in sys.modules
+"""
+
 
 def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     cluster: Start, capsys: pytest.CaptureFixture[str]
@@ -120,6 +128,7 @@ def test_a_launched_run_is_stopped_from_elsewhere(
         launcher = subprocess.Popen(command, stderr=file, stdout=file)
     try:
         wait_for("round 2/")
+        subprocess.run([COLD_PYTHON, "-c", STATUS_WITHOUT_TORCH], check=True, capture_output=True)
         assert cli.run(["drain", "run", "1"]) == 0
         wait_for("worker 1 has ended in order")
         assert cli.run(["stop", "run", "--json"]) == 0

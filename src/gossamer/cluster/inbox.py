@@ -16,8 +16,8 @@ from torch import Tensor
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.process_memory import returned_memory
 from gossamer.cluster.wire import Header, Reason, Refused
-from gossamer.comm.context import Tag
 from gossamer.comm.mailbox import Key, Mailbox, Parcel
+from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
 
 _CONTROL_UNTAKEN = 16 << 20

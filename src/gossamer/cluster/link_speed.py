@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import torch
 
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.comm.transport import Transport
 

@@ -22,7 +22,7 @@ from gossamer.cluster.certs import Credentials, worker_name
 from gossamer.cluster.handshake import tls_fault
 from gossamer.cluster.link_speed import measure_link
 from gossamer.cluster.transport import GrpcTransport
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError, ConfigError, RunFailed
 

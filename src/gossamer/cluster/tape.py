@@ -29,8 +29,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gossamer.comm.context import Tag
 from gossamer.comm.letters import Letter
+from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, GossamerError, Interrupted, kind_of
 from gossamer.members.course import Key
 

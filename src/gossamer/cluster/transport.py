@@ -30,8 +30,9 @@ from gossamer.cluster.pacing import Line
 from gossamer.cluster.receiving import Receiver
 from gossamer.cluster.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.wire import ID_BYTES, NO_LIFE, Header
-from gossamer.comm.context import Outgoing, Tag
+from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 

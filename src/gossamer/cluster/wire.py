@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import is_finite
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
 

@@ -28,10 +28,11 @@ from torch import Tensor
 from gossamer.comm.agreement import Disputes, ballot_of, check_votes, digest_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined
-from gossamer.comm.context import Context, Round, Tag, Transfer
+from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import (
     CollectiveFailed,

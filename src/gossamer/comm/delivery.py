@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from gossamer.comm.context import Context, Tag
+from gossamer.comm.context import Context
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import CommError, LinkFailed
 

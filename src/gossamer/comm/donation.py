@@ -21,7 +21,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Context, MethodState, Tag
+from gossamer.comm.context import Context, MethodState
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.manifest import Item, Part, Writing, parts_of
 from gossamer.comm.state import (
@@ -33,13 +33,11 @@ from gossamer.comm.state import (
     state_tensors,
     with_tensors,
 )
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
 from gossamer.training.devices import to_host
 from gossamer.training.replica import Replica
-
-STATE_KINDS = ("join", "start")
-"""Kinds of messages that hand a state over, which no membership of a round is part of."""
 
 _START = Tag("start", 0)
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")

@@ -28,7 +28,8 @@ from torch import Tensor
 
 from gossamer.codec import encoded
 from gossamer.comm.coding import AS_IS, Coding
-from gossamer.comm.context import Context, Outgoing, Tag
+from gossamer.comm.context import Context, Outgoing
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import ConfigError, PayloadCorrupt
 

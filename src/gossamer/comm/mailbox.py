@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag

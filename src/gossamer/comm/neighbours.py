@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Context, Round, Tag, Transfer
+from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.shown import Shown
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of

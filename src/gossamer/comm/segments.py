@@ -14,8 +14,9 @@ from torch import Tensor
 from gossamer.comm.agreement import digest_of
 from gossamer.comm.checks import clipped, has_equals
 from gossamer.comm.coding import Averaged, Written
-from gossamer.comm.context import Context, Tag, Transfer
+from gossamer.comm.context import Context, Transfer
 from gossamer.comm.shown import encoding_errors
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import CommError
 

@@ -26,7 +26,8 @@ from typing import Protocol
 
 from torch import Tensor
 
-from gossamer.comm.context import Outlet, Tag
+from gossamer.comm.context import Outlet
+from gossamer.comm.tags import Tag
 
 
 class Transport(Outlet, Protocol):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tomllib
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from functools import partial
@@ -16,6 +17,7 @@ from gossamer.commands.processes import CertsOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.files import PROGRAM_JSON
 from gossamer.shell import gossamer_command
+from gossamer.text_files import read_text
 
 if TYPE_CHECKING:
     from gossamer.cluster.certs import Credentials
@@ -124,18 +126,20 @@ def _address_of(folder: Path) -> str:
 
 def _certificates_of(folder: Path) -> Path | None:
     """Return the certificates that the recipe of a launched run names, or that of a program."""
-    from gossamer.commands.launched_program import LaunchedProgram
-    from gossamer.report.run_folder import RunFolder, read_json_object
-
     if (folder / "certs").is_dir():  # made for this run, by `gossamer launch`
         return folder / "certs"
+    named, config = None, folder / "config.toml"
     if (folder / PROGRAM_JSON).is_file():
+        from gossamer.commands.launched_program import LaunchedProgram
+        from gossamer.report.run_folder import read_json_object
+
         recipe, _ = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON)).resolved()
-    elif (folder / "config.toml").is_file():
-        recipe = RunFolder(folder).recipe()
-    else:
-        return None
-    named = recipe.cluster.certificates
+        named = recipe.cluster.certificates
+    elif config.is_file():  # not loaded as a recipe, which would import PyTorch and the user's code
+        try:
+            named = tomllib.loads(read_text(config)).get("cluster", {}).get("certificates")
+        except ValueError as error:
+            raise ConfigError(f"cannot read {str(config)!r}: {error}") from None
     return None if named is None else Path(named)
 
 

@@ -24,18 +24,10 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
-from gossamer.comm.context import (
-    Members,
-    MethodState,
-    Outgoing,
-    Outlet,
-    Round,
-    Tag,
-    TrainReport,
-    Transfer,
-)
+from gossamer.comm.context import MethodState, Outgoing, Outlet, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.tags import Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, PeerLost

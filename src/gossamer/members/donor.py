@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from gossamer.comm.context import Context, MethodState, Tag
+from gossamer.comm.context import Context, MethodState
 from gossamer.comm.donation import Donation, donate
+from gossamer.comm.tags import Tag
 from gossamer.errors import OutOfSync, RunFailed
 from gossamer.members.messages import Entry, View
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from gossamer.comm.context import Members, Tag
-from gossamer.comm.donation import STATE_KINDS
+from gossamer.comm.tags import STATE_KINDS, Members, Tag
 
 EPOCH_BITS = 16  # below an epoch, for the number of members that have left a round
 

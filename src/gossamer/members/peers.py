@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
 from gossamer.members.messages import View

@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.comm.context import Outgoing, Tag, Transfer
+from gossamer.comm.context import Outgoing, Transfer
 from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import TimedOut
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.certs import place_name
 from gossamer.cluster.tape import TAPE, TAPE_VERSION
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.members.course import Key
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import RunFailed
 from gossamer.report.over_seeds import words_over_seeds
-from gossamer.report.run_folder import RunFolder
 from gossamer.units import format_duration
+
+if TYPE_CHECKING:
+    from gossamer.report.run_folder import RunFolder
 
 Row = Mapping[str, Any]  # a summary with `failure`, in a comparison also with "label" and times
 Events = Sequence[Mapping[str, Any]]

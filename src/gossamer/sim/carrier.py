@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable
 
 from torch import Tensor
 
-from gossamer.comm.context import Outgoing, Tag
+from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.mailbox import Mailbox
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
 from gossamer.sim.letters import SimLetters

@@ -43,7 +43,7 @@ from gossamer.checkpoint_folders import (
     remove,
     seal,
 )
-from gossamer.comm.context import MethodState, Tag
+from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import LedgerEntry
 from gossamer.comm.state import (
     PROGRESS,
@@ -55,6 +55,7 @@ from gossamer.comm.state import (
     state_tensors,
     with_tensors,
 )
+from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.fingerprint import first_difference
 from gossamer.members import saved as stored

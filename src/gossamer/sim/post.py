@@ -15,8 +15,9 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.comm.checks import checksum, is_finite
-from gossamer.comm.context import Outgoing, Tag
+from gossamer.comm.context import Outgoing
 from gossamer.comm.mailbox import Mailbox, Parcel
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadCorrupt, PeerLost
 from gossamer.sim.clock import VirtualLoop, to_ns

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
 
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 
 _LINES_KEPT = 40
 

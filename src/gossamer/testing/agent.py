@@ -26,7 +26,8 @@ from gossamer import errors
 from gossamer.cluster.certs import Credentials, worker_name
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
-from gossamer.comm.context import Tag, Transfer
+from gossamer.comm.context import Transfer
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import CommError
 from gossamer.testing.harness import left_over

@@ -16,7 +16,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Tag, Transfer
+from gossamer.comm.context import Transfer
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PayloadCorrupt, TimedOut
 from gossamer.testing.conformance_faults import FAULT_CHECKS

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import torch
 
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed, PeerLost, TimedOut
 from gossamer.testing.harness import (
     PATIENCE_S,

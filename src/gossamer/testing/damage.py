@@ -8,7 +8,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Outgoing, Tag, Transfer
+from gossamer.comm.context import Outgoing, Transfer
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.members.context import WorkerContext
 

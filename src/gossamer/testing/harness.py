@@ -10,8 +10,8 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Tag
 from gossamer.comm.letters import Mail
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
 

@@ -10,7 +10,7 @@ from typing import Any
 from gossamer.cluster.certs import Credentials, worker_name
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
-from gossamer.comm.context import Tag
+from gossamer.comm.tags import Tag
 from gossamer.testing.harness import left_over
 
 KEEPALIVE_S = 1.0

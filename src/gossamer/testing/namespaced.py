@@ -32,7 +32,8 @@ from torch import Tensor
 
 from gossamer import errors
 from gossamer.cluster.limits import Limits
-from gossamer.comm.context import Outgoing, Tag
+from gossamer.comm.context import Outgoing
+from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.comm.transport import Transport
 from gossamer.testing.agent import hear, say

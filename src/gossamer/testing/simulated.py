@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.comm.context import Tag
 from gossamer.comm.letters import Mail
+from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns
