@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from gossamer.codec.logarithm import log_decoded, log_encoded
 from gossamer.comm.collectives import all_reduce_mean, average_survivors
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.manifest import PART_VALUES, Item, Writing, parts_of
+from gossamer.comm.manifest import PART_VALUES, Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.segments import num_segments
 from gossamer.comm.state import shared_tensors
 from gossamer.errors import EncodingError
@@ -229,7 +229,7 @@ def with_joiner(
 
 @pytest.mark.parametrize(
     ("name", "settings", "most"),
-    [("diloco", {}, 3), ("diloco", {"codec": "bf16"}, 2.5), ("LocalM1M2", {}, 3),
+    [("diloco", {}, 3), ("diloco", {"codec": "bf16"}, 1.5), ("LocalM1M2", {}, 3),
      ("LocalM1M2", {"codec": "bf16"}, 1.5), ("gasloc", {}, 3), ("gasloc", {"codec": "bf16"}, 1.5)],
 )  # fmt: skip
 @pytest.mark.parametrize("parameters", [None, 10**9])
@@ -246,9 +246,38 @@ def test_a_joiner_receives_at_most_three_times_the_parameters(
     assert most * size - 3000 <= received <= most * size * 1.003
 
 
-def test_a_joiner_of_diloco_goes_on_with_the_same_bits() -> None:
-    parameters = with_joiner(DiLoCo(inner_steps=2)).parameters
+@pytest.mark.parametrize("codec", ["none", "bf16", "int4"])
+def test_a_joiner_of_diloco_goes_on_with_the_same_bits(codec: str) -> None:
+    parameters = with_joiner(DiLoCo(inner_steps=2, codec=codec)).parameters
     assert torch.equal(parameters[0], parameters[2])
+
+
+def test_diloco_rounds_once_for_a_joiner_and_never_without_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls: list[Writing] = []
+    monkeypatch.setattr("gossamer.methods.diloco.round_as_sent_", lambda _, how: calls.append(how))
+    method = DiLoCo(inner_steps=2, codec="bf16")
+    with_joiner(method, away=8.0)  # it is lost, and back after the end
+    assert calls == []
+    parameters = with_joiner(method).parameters
+    assert Counter(calls) == {"fp24": 3, "bf16": 3}
+    assert not torch.equal(parameters[0], parameters[2])  # so the rounding is needed
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_three_bytes_keep_sixteen_binary_digits(dtype: torch.dtype) -> None:
+    values = torch.logspace(-20, 20, 5001, dtype=dtype) * (torch.arange(5001) % 3 - 1)
+    (part,) = parts_of([Item.of("parameters", values, {"parameters": "fp24"})], 5001)
+    payload, came, own = part.of({"parameters": values}), torch.empty_like(values), values.clone()
+    assert part.is_like(payload) and payload.nbytes == 3 * 5001
+    part.put(payload, {"parameters": came})
+    torch.testing.assert_close(came, values, rtol=2**-16 + 2**-24, atol=0)
+    for _ in range(2):
+        round_as_sent_(own, "fp24")
+        assert torch.equal(own, came)
+    with pytest.raises(EncodingError, match="not finite"):
+        part.put(torch.full_like(payload, 255), {"parameters": came})
 
 
 @pytest.mark.parametrize("writing", ["bf16", "log8"])
@@ -263,7 +292,7 @@ def test_parts_hold_every_value_once_and_round_only_running_means(
         "moments.0.exp_avg": torch.randn(4, 3).t(), "moments.0.step": torch.tensor(7.1),
         "moments.1:0.exp_avg_sq": torch.rand(13) * 1e-12, "moments.0.master": torch.randn(12),
     }  # fmt: skip
-    items = [Item.of(name, tensor, {"moments.": writing}) for name, tensor in named.items()]
+    items = [Item.of(name, tensor, {"moments.*": writing}) for name, tensor in named.items()]
     assert [Item.from_json(item.to_json()) for item in items] == items
     places = {name: torch.zeros(tensor.shape) for name, tensor in named.items()}
     places["counters"] = torch.zeros(3, dtype=torch.int64)

@@ -272,8 +272,8 @@ class WorkerProcess(Process, Worker):
         folder = Path(tempfile.gettempdir()) if self.root is None else self.root
 
         def pack_by(keep: Keep) -> Donation:
-            own = self.job.method.own_vectors
-            return pack(self._replica, state, self.job.moments, own=own, keep=keep)
+            rounded = self.job.method.rounded_for_joiners
+            return pack(self._replica, state, self.job.moments, rounded=rounded, keep=keep)
 
         try:
             return pack_by(lambda parts: Aside(folder, parts).reads())

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -23,6 +24,15 @@ DISPUTES_MAX = 3  # attempts with results that differ until who differs has to l
 NO = 0
 """The digest of a worker that holds no complete result."""
 
+_RAISED = 0xA5A5_5A5A_C3C3_3C3C  # a `Flag` that is set: no damage is likely to make 0 of it
+
+
+@dataclass
+class Flag:
+    """A bit that goes with the votes: after an average it is set on all, if it was on one."""
+
+    is_set: bool
+
 
 def digest_of(numbers: Sequence[int], num_bytes: int = 8) -> int:
     """Return a positive number of at most `num_bytes` that differs between sequences."""
@@ -30,11 +40,14 @@ def digest_of(numbers: Sequence[int], num_bytes: int = 8) -> int:
     return int.from_bytes(hashlib.blake2b(text, digest_size=num_bytes).digest(), "big") or 1
 
 
-def ballot_of(checksums: Sequence[Sequence[int]] | None, num_owners: int, attempt: int) -> Tensor:
+def ballot_of(
+    checksums: Sequence[Sequence[int]] | None, num_owners: int, attempt: int, flag: Flag | None
+) -> Tensor:
     """Return a worker's vote: one digest, or one for each owner after the first attempt.
 
     Args:
         checksums: by owner, of the parts that came from it; None for a vote against the result.
+        flag: follows the digests; all workers of the average have one, or none has.
     """
     if checksums is None:
         digests = [NO] * num_owners
@@ -42,24 +55,33 @@ def ballot_of(checksums: Sequence[Sequence[int]] | None, num_owners: int, attemp
         digests = [digest_of(of_owner) for of_owner in checksums]
     if attempt == 0:
         digests = [NO if checksums is None else digest_of(digests)]
+    if flag is not None:
+        digests.append(_RAISED if flag.is_set else 0)
     return torch.tensor(digests, dtype=BALLOT)
 
 
-def check_votes(what: str, ballots: Mapping[int, Tensor | None]) -> None:
+def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | None) -> None:
     """Raise `CollectiveFailed` unless all workers have voted for one result.
 
     Args:
         what: the average that they vote on.
         ballots: by worker, in order; None: not heard.
+        flag: this worker's; set if the result holds and any vote has it set.
 
     Raises `ResultsDiffer` where all have a result, and not the same.
     """
     heard = {worker: ballot for worker, ballot in ballots.items() if ballot is not None}
     votes = {worker: tuple(ballot.tolist()) for worker, ballot in heard.items()}
+    flags = set[int]()
+    if flag is not None:
+        flags = {vote[-1] for vote in votes.values()}
+        votes = {worker: vote[:-1] for worker, vote in votes.items() if vote[-1] in (0, _RAISED)}
     if len(votes) < len(ballots) or any(NO in vote for vote in votes.values()):
         raise CollectiveFailed(what)
     if differing := who_differs(votes):
         raise ResultsDiffer(what, differing)
+    if flag is not None:
+        flag.is_set = _RAISED in flags
 
 
 class Disputes:

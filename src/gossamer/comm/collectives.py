@@ -25,7 +25,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import Disputes, ballot_of, check_votes, digest_of
+from gossamer.comm.agreement import Disputes, Flag, ballot_of, check_votes, digest_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined
 from gossamer.comm.context import Context, Round, Transfer
@@ -56,6 +56,7 @@ async def all_reduce_until_complete(
     fragment: int | None = None,
     parts: int = 1,
     again: Callable[[], object] | None = None,
+    flag: Flag | None = None,
 ) -> Round:
     """Average `values` over the members in place, repeating the whole all-reduce until it holds.
 
@@ -66,7 +67,7 @@ async def all_reduce_until_complete(
         step: position in the round, where a round has several.
         fragment: which one `values` are, where a vector is averaged in fragments.
         parts: see `Coding`.
-        again: see `all_reduce_mean`.
+        again, flag: see `all_reduce_mean`.
 
     Returns:
         The round with the members of the attempt that succeeded (workers that are gone left out).
@@ -87,7 +88,9 @@ async def all_reduce_until_complete(
             raise OutOfSync(f"worker {ctx.worker} is no longer a member in round {round_.index}")
         try:
             tag = round_.tag(kind, step=step, attempt=attempt)
-            await all_reduce_mean(ctx, tag, round_.members.workers, values, coding, again=again)
+            await all_reduce_mean(
+                ctx, tag, round_.members.workers, values, coding, again=again, flag=flag
+            )
         except CollectiveFailed as error:
             ctx.record("retries", 1.0)
             disputes.count(ctx, round_.members.epoch, error)
@@ -107,6 +110,7 @@ async def all_reduce_mean(
     coding: Coding = AS_IS,
     *,
     again: Callable[[], object] | None = None,
+    flag: Flag | None = None,
 ) -> None:
     """All-reduce: `values` becomes the mean over `workers`, or `CollectiveFailed`.
 
@@ -116,6 +120,7 @@ async def all_reduce_mean(
 
     Args:
         again: writes to `values` what they hold now, after a failure. Without it a copy is kept.
+        flag: goes with the vote; see `Flag`.
     """
     members = tuple(workers)
     if len(members) == 1:
@@ -147,9 +152,11 @@ async def all_reduce_mean(
                 checksums[owner].append(
                     await ctx.compute(_take, flight.chunks[owner], results.pop(owner, None))
                 )
-    ballot = ballot_of(list(checksums.values()) if intact else None, len(members), tag.attempt)
+    ballot = ballot_of(
+        list(checksums.values()) if intact else None, len(members), tag.attempt, flag
+    )
     try:
-        await _vote(ctx, tag._replace(phase=2), members, ballot, late)
+        await _vote(ctx, tag._replace(phase=2), members, ballot, late, flag=flag)
     except CollectiveFailed:
         for flight in pipeline.flights:
             flight.give_up(peers)
@@ -171,7 +178,13 @@ def _take(chunk: Written, result: Tensor | None) -> int:
 
 
 async def _vote(
-    ctx: Context, tag: Tag, workers: Sequence[int], ballot: Tensor, late: set[int]
+    ctx: Context,
+    tag: Tag,
+    workers: Sequence[int],
+    ballot: Tensor,
+    late: set[int],
+    *,
+    flag: Flag | None,
 ) -> None:
     """Raise `CollectiveFailed` unless all of `workers` vote for the same result and are heard.
 
@@ -185,7 +198,7 @@ async def _vote(
     heard = await _receive_all(ctx, tag, peers, form, late=late, together=True)
     heard[ctx.worker] = ballot
     what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
-    check_votes(what, {worker: heard.get(worker) for worker in workers})
+    check_votes(what, {worker: heard.get(worker) for worker in workers}, flag)
 
 
 async def average_survivors(

@@ -66,6 +66,9 @@ class MethodState:
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
 
+    def note_rounded(self) -> None:
+        """Note that the tensors have come from a donor with fewer bits than that one holds."""
+
 
 @dataclass(frozen=True, slots=True)
 class TrainReport:

@@ -74,19 +74,19 @@ def pack(
     state: MethodState,
     moments: Moments,
     *,
-    own: Mapping[str, Writing] = MappingProxyType({}),
+    rounded: Mapping[str, Writing] = MappingProxyType({}),
     keep: Keep = in_memory,
 ) -> Donation:
     """The state of this moment, in copies.
 
     Args:
-        own: see `gossamer.methods.base.Method.own_vectors`.
+        rounded: see `gossamer.methods.base.Method.rounded_for_joiners`.
         keep: makes the parts, one after the other, and returns what reads each of them later.
     """
     named = _sent_of(replica, state)
     if moments == "donor":
         named |= moments_of(replica)
-    items = [Item.of(name, tensor, own) for name, tensor in named.items()]
+    items = [Item.of(name, tensor, rounded) for name, tensor in named.items()]
     users = {"model": replica.model, "schedule": replica.schedule}
     header = {
         **{name: value for name, value in users.items() if value},
@@ -161,6 +161,9 @@ async def accept(
         for item in items
         if item.name not in places
     }
+    for item in items:
+        if item.writing == "zero":
+            await ctx.compute(others[item.name].zero_)
     hasher, parts = _Hasher(), parts_of(items, replica.layout.numel)
     for number, part in enumerate(parts, start=1):
         payload = await recv_until_delivered(ctx, donor, tag._replace(part=number))
@@ -187,7 +190,10 @@ async def accept(
         load = replica.optimizer.load_state_tensors
         await ctx.compute(load, below("moments.", others), copy=False)
     tensors = state_tensors(blank) | below("state.", others)
-    return with_tensors(type(blank), tensors, header["state"])
+    state = with_tensors(type(blank), tensors, header["state"])
+    if any(item.name in places and item.writing != "exact" for item in items):
+        state.note_rounded()
+    return state
 
 
 def _as_bytes(text: str) -> Tensor:
@@ -212,7 +218,7 @@ def _check_items(
     items: Sequence[Item], places: Mapping[str, Tensor], donor: int, *, largest: int
 ) -> None:
     """Raise `PayloadCorrupt` where a header tells of another model than `places`."""
-    known = {item.name: item for item in items}
+    known = {i.name: i for i in items if i.name not in places or i.writing != "zero"}
     for name, place in places.items():
         item = known.get(name)
         if item is None or (item.shape, item.dtype) != (tuple(place.shape), place.dtype):

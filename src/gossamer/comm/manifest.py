@@ -1,7 +1,7 @@
 """The tensors of a state as a joiner gets them: of which types, and in which parts.
 
-What all workers hold alike goes as it is. What is each worker's own goes with fewer bits, as the
-joiner's would have been others in any case.
+Values that differ between workers are sent with fewer bits. Values that all workers hold alike are
+sent as they are, unless the method rounds them on all workers afterwards (`round_as_sent_`).
 """
 
 from __future__ import annotations
@@ -10,20 +10,28 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Any, Literal, get_args
 
 import torch
 from torch import Tensor
 
 from gossamer.codec.logarithm import log_bytes, log_decoded, log_encoded
+from gossamer.comm.checks import is_finite
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.errors import EncodingError
 from gossamer.training.devices import to_host
+from gossamer.training.layout import blocks_of
 
 PART_VALUES = 1 << 22
 """What is sent at a time, and held besides the state."""
 
-Writing = Literal["exact", "bf16", "log8"]
-"""How values are written: as they are, rounded, or in one byte (see `codec.logarithm`)."""
+Writing = Literal["exact", "fp24", "bf16", "log8", "zero"]
+"""The form in which values are sent.
+
+As they are; fp32 rounded to three bytes or two; in one byte (see `codec.logarithm`); or not at all,
+so that the joiner begins with zeros.
+"""
 
 RUNNING_MEANS = frozenset(
     {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "momentum_buffer", "square_avg"}
@@ -49,13 +57,13 @@ class Item:
     writing: Writing = "exact"
 
     @classmethod
-    def of(cls, name: str, tensor: Tensor, own: Mapping[str, Writing]) -> Item:
+    def of(cls, name: str, tensor: Tensor, rounded: Mapping[str, Writing]) -> Item:
         """Describe a tensor.
 
         Args:
-            own: how that is written which is each worker's own, by the beginnings of names.
+            rounded: writings by patterns of names; the first that matches counts.
         """
-        wanted = next((writing for begin, writing in own.items() if name.startswith(begin)), None)
+        wanted = next((how for pattern, how in rounded.items() if fnmatchcase(name, pattern)), None)
         is_mean = not name.startswith("moments.") or name.rpartition(".")[2] in RUNNING_MEANS
         is_wide = tensor.is_floating_point() and tensor.element_size() > 2
         writing = wanted if wanted and is_mean and is_wide and tensor.dim() else "exact"
@@ -110,21 +118,19 @@ class Part:
     def _sizes(self) -> list[int]:
         """Return the length of each slice in the payload."""
         sizes = [end - start for _, start, end in self.slices]
+        if self.writing == "fp24":
+            return [3 * size for size in sizes]
         return [log_bytes(size) for size in sizes] if self.writing == "log8" else sizes
 
     def is_like(self, payload: Tensor) -> bool:
         """Return whether a payload has the shape and dtype of this part's."""
-        dtypes = {"exact": self.dtype, "bf16": torch.bfloat16, "log8": torch.uint8}
-        return payload.shape == (sum(self._sizes()),) and payload.dtype is dtypes[self.writing]
+        dtype = {"exact": self.dtype, "bf16": torch.bfloat16}.get(self.writing, torch.uint8)
+        return payload.shape == (sum(self._sizes()),) and payload.dtype is dtype
 
     def of(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return its payload, in a tensor of its own in host memory."""
         pieces = [to_host(tensors[name].detach().reshape(-1)[a:b]) for name, a, b in self.slices]
-        if self.writing == "bf16":
-            pieces = [piece.bfloat16() for piece in pieces]
-        elif self.writing == "log8":
-            pieces = [log_encoded(piece) for piece in pieces]
-        return torch.cat(pieces)
+        return torch.cat([_encoded(piece, self.writing) for piece in pieces])
 
     def put(self, payload: Tensor, tensors: Mapping[str, Tensor]) -> None:
         """Write what a payload holds to its places, which are contiguous.
@@ -133,18 +139,46 @@ class Part:
         """
         pieces = torch.split(payload, self._sizes())
         for (name, start, end), piece in zip(self.slices, pieces, strict=True):
-            place = tensors[name].view(-1)[start:end]
-            if self.writing == "log8":
-                log_decoded(piece, place)
-            else:
-                place.copy_(piece)
+            _decode(piece, self.writing, tensors[name].view(-1)[start:end])
+
+
+def round_as_sent_(values: Tensor, writing: Writing) -> None:
+    """Round a vector in place to the values that a joiner has of it.
+
+    For "fp24" and "bf16", with which rounding a second time changes nothing.
+    """
+    if not values.is_meta:
+        for (block,) in blocks_of(values):
+            _decode(_encoded(to_host(block), writing), writing, block)
+
+
+def _encoded(values: Tensor, writing: Writing) -> Tensor:
+    if writing == "fp24":
+        bits = values.float().view(torch.int32) + 0x80  # half of the byte that is dropped
+        return bits.view(torch.uint8).view(-1, 4)[:, 1:].reshape(-1)  # little-endian, as the wire
+    if writing == "log8":
+        return log_encoded(values)
+    return values.bfloat16() if writing == "bf16" else values
+
+
+def _decode(payload: Tensor, writing: Writing, out: Tensor) -> None:
+    if writing == "fp24":
+        padded = torch.nn.functional.pad(to_host(payload).view(-1, 3), (1, 0))
+        values = padded.view(torch.float32).view(-1)
+        if not is_finite(values):  # carriers check floats, and these were bytes
+            raise EncodingError("a parameter is not finite")
+        out.copy_(values)
+    elif writing == "log8":
+        log_decoded(payload, out)
+    else:
+        out.copy_(payload)
 
 
 def parts_of(items: Sequence[Item], num_parameters: int) -> list[Part]:
     """Cut tensors into parts, those that are alike together; the same on both ends."""
     groups: dict[tuple[torch.dtype, Writing, Traffic], list[Item]] = {}
     for item in items:
-        if item.numel:
+        if item.numel and item.writing != "zero":
             kind = item.dtype, item.writing, item.traffic(num_parameters)
             groups.setdefault(kind, []).append(item)
     return [Part(slices, *kind) for kind, group in groups.items() for slices in _cut(group)]

@@ -211,18 +211,22 @@ class Method(Settings):
         return False
 
     @property
-    def own_vectors(self) -> dict[str, Writing]:
-        """Return how a joiner gets what each worker has for itself, by the beginnings of names.
+    def compresses(self) -> bool:
+        """Return whether the codec sends fewer bits than fp32 has."""
+        return self.codec not in (PLAIN, "fp32")
 
-        Those are moments, and with a codec parameters and state where workers mix without ever
-        agreeing. What all hold alike must come bit for bit, and is not named here.
+    @property
+    def rounded_for_joiners(self) -> dict[str, Writing]:
+        """Return the tensors that a joiner gets with fewer bits, as patterns of their names.
+
+        Those are the ones that differ between workers: moments, and with a codec parameters and
+        state where workers mix without ever agreeing.
         """
-        has_codec = self.codec not in (PLAIN, "fp32")
         own: dict[str, Writing] = {}
         if not self.moments_are_shared:
-            own["moments."] = "log8" if has_codec else "bf16"
-        if has_codec and self.sends and self.sends.points and not self.sends.averages:
-            own |= {"parameters": "bf16", "state.": "bf16"}
+            own["moments.*"] = "log8" if self.compresses else "bf16"
+        if self.compresses and self.sends and self.sends.points and not self.sends.averages:
+            own |= {"parameters": "bf16", "state.*": "bf16"}
         return own
 
 

@@ -19,7 +19,10 @@ Symbols     paper    here                  unit / shape     default  where the d
             lr       outer_learning_rate   -                0.7      the paper
             mu       outer_momentum        -                0.9      the paper
 
-Departures  None in the update. A broken all-reduce is repeated whole.
+Departures  None in the update. A broken all-reduce is repeated whole. With a codec a joiner gets
+            theta in 24 bits, v in bf16, and no first moment of Adam. Before its first outer step
+            all workers round theta and v in the same way, once, so that they hold the same bits:
+            theta changes by at most 2^-16 of its size.
 
 Reduces to  local_sgd      when lr = 1 and mu = 0
             any FG-DiLoCo  with mix2 = "global": there Mix1 averages equal vectors
@@ -42,22 +45,39 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from gossamer.comm.agreement import Flag
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.manifest import Writing, round_as_sent_
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.replica import Replica
 
+# With a byte for Adam's second moment these are six bytes a parameter. The first moment is of the
+# donor's last ten batches, and the joiner soon has its own.
+_ROUNDED: dict[str, Writing] = {
+    "parameters": "fp24",
+    "state.momentum": "bf16",
+    "moments.*.exp_avg": "zero",
+}
+
 
 @dataclass(kw_only=True)
 class DiLoCoState(MethodState):
-    """The last agreed parameters [P] and the outer momentum [P]; equal on all workers."""
+    """The last agreed parameters [P] and the outer momentum [P]; equal on all workers.
+
+    `is_rounded`: they are a donor's with fewer bits, and the others have yet to round theirs.
+    """
 
     equals_parameters: ClassVar[tuple[str, ...]] = ("anchor",)
 
     anchor: Tensor
     momentum: Tensor
+    is_rounded: bool = False
+
+    def note_rounded(self) -> None:
+        self.is_rounded = True
 
 
 class DiLoCo(Method):
@@ -68,6 +88,10 @@ class DiLoCo(Method):
 
     outer_learning_rate: float = outer_learning_rate()
     outer_momentum: float = outer_momentum()
+
+    @property
+    def rounded_for_joiners(self) -> dict[str, Writing]:
+        return (_ROUNDED if self.compresses else {}) | super().rounded_for_joiners
 
     def init(self, replica: Replica) -> DiLoCoState:
         start = replica.parameters
@@ -81,7 +105,14 @@ class DiLoCo(Method):
             delta = ctx.scratch()
             await ctx.compute(torch.sub, state.anchor, replica.parameters, out=delta)
             again = partial(torch.sub, state.anchor, replica.parameters, out=delta)
-            agreed = await all_reduce_until_complete(ctx, round_, "outer", delta, again=again)
+            rounded = Flag(state.is_rounded) if self.compresses else None
+            agreed = await all_reduce_until_complete(
+                ctx, round_, "outer", delta, again=again, flag=rounded
+            )
+            if rounded is not None and rounded.is_set:  # by a joiner
+                await ctx.compute(round_as_sent_, state.anchor, _ROUNDED["parameters"])
+                await ctx.compute(round_as_sent_, state.momentum, _ROUNDED["state.momentum"])
+                state.is_rounded = False
             await ctx.compute(
                 nesterov_step_,
                 state.anchor,

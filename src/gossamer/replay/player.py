@@ -297,8 +297,8 @@ class Player:
         if self.is_worker:
             completed = number = state.rounds_completed
             if (self.place, generation, completed) in kept.given:
-                own = self._job.method.own_vectors
-                donation = pack(self.replica, state, self._job.moments, own=own)
+                rounded = self._job.method.rounded_for_joiners
+                donation = pack(self.replica, state, self._job.moments, rounded=rounded)
                 kept.donations[self.place, generation, completed] = ctx, donation
         else:
             self._merge = number = self._merge + 1

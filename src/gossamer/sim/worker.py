@@ -225,7 +225,7 @@ class SimWorker(Worker):
         self._disk.drop_after(entry.round)
 
     async def _pack(self, state: MethodState) -> Donation:
-        return pack(self._replica, state, self._moments, own=self._method.own_vectors)
+        return pack(self._replica, state, self._moments, rounded=self._method.rounded_for_joiners)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if self._skips_boundary:  # it was passed before the run went on from it
