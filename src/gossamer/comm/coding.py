@@ -187,6 +187,8 @@ class Written:
                 f"{sum(sizes)} bytes are {self.values.numel()} values here; got {payload.dtype} "
                 f"of shape {tuple(payload.shape)}"
             )
+        if payload.is_meta:  # nothing to decode, and torch works out shapes at length
+            return self.values
         values = torch.empty_like(self.values)
         outs = _cut_to(values, [size for size, _ in self.pieces])
         parts = zip(_cut_to(payload, sizes), outs, self.pieces, strict=True)
@@ -274,6 +276,8 @@ def joined(parts: Sequence[Written]) -> Written:
 
 def _cut_to(vector: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
     """Views of these lengths, in order."""
+    if len(sizes) == 1:
+        return (vector,)
     return vector.tensor_split(list(itertools.accumulate(sizes))[:-1])
 
 
@@ -302,5 +306,5 @@ def _encoded(values: Tensor, codec: str) -> Tensor:
 def _decode(payload: Tensor, out: Tensor, codec: str) -> None:
     if codec != PLAIN:
         codec_of(codec).decode(payload, out)
-    elif not out.is_meta:
+    else:
         out.copy_(from_bytes(payload, out.dtype))

@@ -177,4 +177,4 @@ def newest(
     if values is None or len(letter.note) != numbers:
         ctx.record("damaged_letters", 1.0)
         return None
-    return replace(letter, payload=values)
+    return letter if values is letter.payload else replace(letter, payload=values)

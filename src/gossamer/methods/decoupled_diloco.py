@@ -418,9 +418,10 @@ class DecoupledDiLoCo(Method):
         payload = payload_of(ctx, gather(state.point, part.slices))
         learners = shards.learners()
         make_room(state, learners)
+        version = int(state.versions[p])
+        merged_in, merged_tokens = state.merged_in[p].tolist(), state.merged_tokens[p].tolist()
         for learner in learners:
-            last = (state.versions[p], state.merged_in[p, learner], state.merged_tokens[p, learner])
-            note = tuple(int(number) for number in last)
+            note = (version, merged_in[learner], merged_tokens[learner])
             ctx.post(learner, "update", payload, step=step, part=p, note=note)
 
 
@@ -432,6 +433,8 @@ class _Learner:
         self.fragments = method.cut(ctx.replica.layout)
         self.host = ctx.replica.parameters.clone()  # as it was after the last whole step
         self.schedule = Schedule(len(self.fragments), method.inner_steps)
+        self.in_step = method._in_step(ctx)
+        self.likes = [self.host[: part.numel] for part in self.fragments]  # for checks of updates
         if not ctx.continues:
             state.heard.zero_()
             state.step_times, state.told = [], [0, 0]
@@ -471,7 +474,7 @@ class _Learner:
             self.shared.add(report.num_samples)
             state.trained = self.shared.trained
         self.receive()
-        if self.method._in_step(ctx):
+        if self.in_step:
             await self._await_due()
 
     async def serve(self) -> None:
@@ -501,8 +504,7 @@ class _Learner:
             if self._is_early(p, pulled):
                 continue
             syncer = ctx.syncers[p % len(ctx.syncers)] if own is None else own
-            like = parameters[: part.numel]
-            update = newest(ctx, syncer, "update", numbers=3, like=like, part=p)
+            update = newest(ctx, syncer, "update", numbers=3, like=self.likes[p], part=p)
             if update is None:
                 continue
             state.heard[p], (version, merged_in, merged_tokens) = update.step, update.note
@@ -527,7 +529,7 @@ class _Learner:
     def _is_early(self, p: int, pulled: int) -> bool:
         """Return whether fragment p's update has to wait: it is due tau steps after its reading."""
         method, step = self.method, self.state.step
-        if method._in_step(self.ctx):
+        if self.in_step:
             return self.schedule.steps_since(p, step) < method.due_steps
         return pulled >= 0 and step < pulled + method.due_steps
 

@@ -22,6 +22,8 @@ def max_min_rates(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> 
     All rates rise together until a link is full; its flows keep what they have, the others go on.
     Shares are rounded down, so a link can keep up to (number of its flows - 1) units unused.
     """
+    if len(links) <= 1:
+        return [min(capacity[link] for link in used) for used in links]
     if len(links) > _VECTORISE_ABOVE:
         return _max_min_rates_vectorised(links, capacity)
     return _max_min_rates_scalar(links, capacity)

@@ -175,7 +175,7 @@ def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
 def gather(flat: Tensor, slices: Sequence[slice]) -> Tensor:
     """The selected elements of `flat`, contiguous, in a tensor of their own."""
     if flat.is_meta:  # nothing to copy, and torch works out shapes at length
-        return flat.new_empty(sum(s.stop - s.start for s in slices))
+        return torch.empty(sum(s.stop - s.start for s in slices), dtype=flat.dtype, device="meta")
     return torch.cat([flat[s] for s in slices]) if slices else flat.new_empty(0)
 
 
