@@ -25,6 +25,8 @@ from typing import Any
 
 import torch
 
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+
 from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -33,8 +35,8 @@ from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.testing.decoupled_cases import Poisoned, random_case
 from gossamer.training.settings import Training
+from harnesses.decoupled_cases import Poisoned, random_case
 
 LEARNERS, INNER_STEPS = 4, 24
 

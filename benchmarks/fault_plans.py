@@ -20,8 +20,8 @@ from pathlib import Path
 
 import torch
 
-from gossamer.testing.fault_cases import random_fault_case
-from gossamer.testing.old_defects import DEFECTS
+from harnesses.fault_cases import random_fault_case
+from harnesses.old_defects import DEFECTS
 
 
 def failure_of(seed: int) -> tuple[str, str | None]:

@@ -24,14 +24,16 @@ from typing import Any
 
 import torch
 
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults, JoinAt, LeaveAt
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 
 LEARNERS = 4
 PUBLISHED = {0: 1.0, 1: 0.90, 2: 0.83, 4: 0.75, 12: 0.62}  # by the number of those that join

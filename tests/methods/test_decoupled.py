@@ -20,10 +20,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 
 QUIET = Measure(every=0)
 FAST = Network(bandwidth="10Gbit/s", latency="1ms")

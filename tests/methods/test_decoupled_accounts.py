@@ -12,9 +12,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo, Life, MergedShare
-from gossamer.testing.decoupled_cases import random_case
 from gossamer.training.problems import TinyMLP
+from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
+from harnesses.decoupled_cases import random_case
 
 
 @settings(max_examples=5)

@@ -23,9 +23,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult
-from gossamer.testing.accounts import AccountedDiLoCo
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 
 STEADY = Timing(step_time=1.0)
 H, M = 6, 3

@@ -5,11 +5,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from gossamer.errors import InvariantViolated
-from gossamer.testing.fault_cases import random_fault_case
-from gossamer.testing.old_defects import DEFECTS
+from gossamer.methods import DiLoCo
+from harnesses.fault_cases import INNER_STEPS, random_fault_case
+from harnesses.old_defects import DEFECTS
 
 PLANS, AT_ONCE = 200, 20
 
@@ -22,6 +25,12 @@ def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
         except InvariantViolated as error:
             again = f"python benchmarks/fault_plans.py --seeds {seed}-{seed}"
             raise AssertionError(f"{error}: {again}") from error
+
+
+def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan() -> None:
+    method = DiLoCo(inner_steps=INNER_STEPS, codec="bf16")
+    for seed in range(AT_ONCE):
+        replace(random_fault_case(seed), method=method).verify()
 
 
 @pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 4184, 6409])

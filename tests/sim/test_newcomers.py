@@ -17,10 +17,10 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, JoinAt, LeaveAt
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
-from gossamer.testing.decoupled_cases import random_case, with_newcomers
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_cases import random_case, with_newcomers
 
 H, M = 4, 4
 BATCH = 16  # the task's

@@ -19,9 +19,9 @@ from gossamer.sim.faults import CrashAt, Faults, Hang
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 
 H, M, ROUNDS = 4, 4, 7
 BATCH = 16  # the task's

@@ -14,9 +14,9 @@ from gossamer.sim.chaos import YEAR_S, Chaos, Stops
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 
 S = 1_000_000_000
 BATCH, SLICES, M, ROUNDS, H = 16, 4, 2, 6, 8

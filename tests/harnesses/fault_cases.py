@@ -26,9 +26,9 @@ from gossamer.sim.faults import (
 )
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.draws import Draw
 from gossamer.training.problems import Quadratic
 from gossamer.training.settings import Training
+from harnesses.draws import Draw
 
 INNER_STEPS, STEP_S, SLOWEST = 2, 1.0, 3.0
 DEADLINES_PER_FAULT = 4

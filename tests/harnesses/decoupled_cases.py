@@ -24,10 +24,10 @@ from gossamer.sim.faults import (
 )
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.testing.accounts import AccountedDiLoCo
-from gossamer.testing.draws import Draw
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
+from harnesses.draws import Draw
 
 ROUNDS = 8
 

@@ -1,0 +1,1 @@
+"""Random fault plans and their checks, which the suite and `benchmarks/` share."""
