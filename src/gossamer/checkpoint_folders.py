@@ -13,9 +13,10 @@ import os
 import shutil
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError
@@ -58,17 +59,23 @@ def newest_whole(root: Path) -> Path | None:
     return None
 
 
-def seal(folder: Path, document: dict[str, Any]) -> None:
+def seal(
+    folder: Path, document: dict[str, Any], known: Mapping[str, int] = MappingProxyType({})
+) -> dict[str, int]:
     """Write `state.json`, with checksums of all files in `folder`, and wait until the disk has it.
 
+    Returns the checksums by file name. Files whose checksums are `known` are not read.
     Raises `OSError` where the disk is full or may not be written to.
     """
-    files = {path.name: _checksum_of(path) for path in sorted(folder.iterdir())}
+    files = {
+        path.name: known.get(path.name) or _checksum_of(path) for path in sorted(folder.iterdir())
+    }
     text = json.dumps({**document, "files": files}).encode()
     with (folder / STATE).open("wb") as file:
         file.write(text[:-1] + _CHECKSUM + b'"%08x"}' % zlib.crc32(text[:-1]))
         file.flush()
         os.fsync(file.fileno())
+    return files
 
 
 def read_sealed(folder: Path) -> dict[str, Any]:

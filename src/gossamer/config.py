@@ -21,7 +21,7 @@ from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
-from gossamer.methods.base import training_of, with_own_steps
+from gossamer.methods.base import training_of
 from gossamer.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.references import located, reference_to
 from gossamer.settings import Settings, explain
@@ -30,7 +30,7 @@ from gossamer.sim.faults import Faults
 from gossamer.sim.network import Network
 from gossamer.text_files import find_file, read_text
 from gossamer.tracking import TrackerName
-from gossamer.training.settings import Training
+from gossamer.training.settings import Training, with_own_steps
 from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.training.tasks import find_task
 from gossamer.units import WITH_UNITS, units_needed

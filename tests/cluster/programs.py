@@ -12,6 +12,7 @@ The points, each with a round (or null: the first time):
     sending:KIND       all of a message is out but its checksum
     received:KIND      a message has come and is not yet used
     joined             a donor's state is there, and the worker has not begun
+    writing            before a checkpoint's tensors are written
     saving             a checkpoint's tensors are written, and it is not complete
     naming             a checkpoint is complete, and has no name yet
     removing           a checkpoint has lost its name, and is not deleted
@@ -147,6 +148,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
         return payload
 
     def held_write(path: Path, tensors: Mapping[str, Tensor]) -> None:
+        reach_with("writing", path.parent)
         write_tensors(path, tensors)
         reach_with("saving", path.parent)
 

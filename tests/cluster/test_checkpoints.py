@@ -143,6 +143,46 @@ def test_a_damaged_merge_gives_way_to_the_one_before(tmp_path: Path) -> None:
     assert SyncerCheckpoints(tmp_path).load(trained(0)[1]).rounds_completed == 3
 
 
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_syncer_writes_only_fragments_that_were_merged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+) -> None:
+    """And its two checkpoints share no file, so that one is whole when a file is damaged."""
+    method = build_method("decoupled_diloco", {"inner_steps": 4, "fragments": 4})
+    _, (replica,) = JOB.build_engine().new_replicas(1)
+    state, fragments = method.init_syncer(replica, 2), method.cut(replica.layout)
+    checkpoints, written, points = SyncerCheckpoints(tmp_path, RUN), [], []
+
+    def write(path: Path, tensors: dict[str, torch.Tensor]) -> None:
+        written.append(path.stem)
+        write_tensors(path, tensors)
+
+    def refuse(link: Path, target: Path) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr("gossamer.cluster.checkpoint.write_tensors", write)
+    if not has_links:
+        monkeypatch.setattr(Path, "hardlink_to", refuse)
+    for step in range(1, 7):
+        for piece in fragments[step % 4].slices:
+            state.point[piece] += step
+            state.momentum[piece] -= step
+        state.versions[step % 4] = step
+        written.clear()
+        checkpoints.save(state, method.syncer_parts(state, replica.layout))
+        points.append(state.point.clone())
+        loaded = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2))
+        assert torch.equal(loaded.point, state.point)
+        assert torch.equal(loaded.momentum, state.momentum)
+    assert (written == ["syncer", "fragment-1-5", "fragment-2-6"]) == has_links
+    flip(tmp_path / "merge-000000005/fragment-3-3.safetensors", 100)
+    loaded = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2))
+    assert torch.equal(loaded.point, points[-2])
+    loaded.point = torch.zeros(len(state.point) + 1)
+    with pytest.raises(CheckpointError, match="of another model"):
+        SyncerCheckpoints(tmp_path).load(loaded)
+
+
 def test_a_syncer_that_is_back_has_what_its_payloads_had_lost(tmp_path: Path) -> None:
     given = {"inner_steps": 2, "syncers": 2, "syncers_divide": "learners", "codec": "topk:0.1"}
     method = build_method("decoupled_diloco", given)

@@ -23,6 +23,8 @@ from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.join import join
 from gossamer.cluster.syncer import SyncerProcess
+from gossamer.comm.donation import digest
+from gossamer.comm.state import shared_tensors
 from gossamer.config import load_recipe
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
@@ -104,12 +106,32 @@ def test_a_learner_that_is_killed_holds_up_nobody_and_catches_up(
     goes_on(run.workers.values())
 
 
-@pytest.mark.parametrize("point", ["saving", "sending:update"])
+def test_a_learner_trains_while_its_checkpoint_is_written(cluster: Start) -> None:
+    """The checkpoint has the state of the boundary all the same."""
+    run = cluster(**{**LOOSE, "workers": 1, "hidden": 800, "checkpoint_every": 1, "saves": True})
+    run.start_all({0: [("writing", 1), ("writing", 2)]})
+    learner = run.workers[0]
+    learner.wait("held", round=1)
+    learner.wait("completed", round=2)
+    assert not learner.find("boundary", round=1)  # it is reported when it is saved
+    learner.go()
+    learner.wait("held", round=2)
+    learner.kill()
+    _, (replica,) = run.job.build_engine().new_replicas(1)
+    checkpoints = WorkerCheckpoints(run.folder / "worker-000")
+    state = checkpoints.load(1, replica, run.job.method.init(replica))
+    saved = digest([replica.parameters, *shared_tensors(state).values()])
+    assert saved == learner.wait("boundary", round=1)["digest"]
+
+
+@pytest.mark.parametrize(
+    ("point", "hidden"), [("saving", 16), ("saving", 800), ("sending:update", 16)]
+)
 def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
-    cluster: Start, point: str
+    cluster: Start, point: str, hidden: int
 ) -> None:
     """In the middle of its writing, or when what it wrote is about to be told."""
-    run = cluster(**LOOSE)
+    run = cluster(**LOOSE, hidden=hidden)  # the larger model is saved by fragments
     number = 4 if point == "saving" else 0
     for worker in range(3):
         run.start(worker)

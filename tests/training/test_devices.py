@@ -258,7 +258,7 @@ def test_a_run_that_does_not_fit_is_refused_and_a_large_one_is_told_of(
     simulate(workers=3, listener=Hears(), **options)
     assert told == []
     monkeypatch.setattr(memory, "LARGE_BYTES", 1000)
-    monkeypatch.setattr(memory, "_free_host_bytes", lambda: 16_000)
+    monkeypatch.setattr(memory, "free_host_bytes", lambda: 16_000)
     simulate(workers=3, listener=Hears(), **options)
     (line,) = told  # 180 parameters
     assert line.startswith("memory for 3 replicas of 180 parameters: host memory: 15.")

@@ -11,8 +11,10 @@ import logging
 import shutil
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
@@ -41,12 +43,42 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
+from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
 SCHEMA_VERSION = 1
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _log = logging.getLogger(__name__)
+
+
+class Snapshot(NamedTuple):
+    """The content of a checkpoint.
+
+    Args:
+        parts: tensors in further files, by file name; see `SyncerCheckpoints.save`.
+    """
+
+    number: int
+    tensors: dict[str, Tensor]
+    document: dict[str, Any]
+    parts: Mapping[str, dict[str, Tensor]] = MappingProxyType({})
+
+    @classmethod
+    def of_worker(cls, replica: Replica, state: MethodState) -> Snapshot:
+        """Return the boundary before round `state.rounds_completed`; the tensors are no copies."""
+        tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
+        document = {
+            "state": state_scalars(state),
+            "model": replica.model,
+            "schedule": replica.schedule,
+            **progress_of(replica),
+        }
+        return cls(state.rounds_completed, tensors, document)
+
+    def copied(self) -> Snapshot:
+        """Return a worker's snapshot in host memory of its own, so that training can go on."""
+        return self._replace(tensors={name: host_copy(t) for name, t in self.tensors.items()})
 
 
 class Offer(NamedTuple):
@@ -82,6 +114,7 @@ class Checkpoints:
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
         self._lock: FolderLock | None = None
         self._token: str | None = None  # since `take_over`
+        self._written: dict[int, dict[str, int]] = {}  # by this process: checksums of their files
 
     def numbers(self) -> tuple[int, ...]:
         """Return the numbers of the undamaged ones, ascending; reads each one's files once."""
@@ -186,7 +219,7 @@ class Checkpoints:
         if self._lock is not None:
             sweep(self.root, self.stem)
 
-    def _save(self, number: int, tensors: dict[str, Tensor], document: dict[str, Any]) -> Path:
+    def write(self, snapshot: Snapshot) -> Path:
         """Write a checkpoint, complete or not at all, and remove old ones.
 
         Raises `OSError` where the disk is full or may not be written to, and `OutOfSync` where
@@ -194,6 +227,7 @@ class Checkpoints:
         """
         self._check_owner()
         self.sweep()
+        number, tensors, document, parts = snapshot
         folder = self._folder(number)
         document = {
             "schema_version": SCHEMA_VERSION,
@@ -204,16 +238,36 @@ class Checkpoints:
         try:
             with written_aside(folder) as aside:
                 write_tensors(aside / self.file, tensors)
-                seal(aside, document)
+                checksums = seal(aside, document, self._write_parts(number, aside, parts))
                 self._check_owner()  # writing takes long, and longer if the process was frozen
         except OSError as error:
             raise OSError(f"cannot write checkpoint {folder}: {error}") from None
-        self._documents[number] = document
+        self._documents[number], self._written[number] = document, checksums
         kept = self.numbers()[-self.kept :]
         for old in complete(self.root, self.stem):
             if old not in kept:
                 remove(self._folder(old))
+                self._documents.pop(old, None)
+                self._written.pop(old, None)
         return folder
+
+    def _write_parts(
+        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
+    ) -> dict[str, int]:
+        """Write the parts that have changed, link the others, and return the checksums of these.
+
+        They are linked to the checkpoint that is about to be removed. So those that are kept share
+        no file, and a damaged file spoils only one of them.
+        """
+        oldest, linked = number - self.kept, {}
+        for name, tensors in parts.items():
+            if name in self._written.get(oldest, ()):
+                with suppress(OSError):  # the file system has no hard links
+                    (folder / name).hardlink_to(self._folder(oldest) / name)
+                    linked[name] = self._written[oldest][name]
+            if name not in linked:
+                write_tensors(folder / name, tensors)
+        return linked
 
 
 class WorkerCheckpoints(Checkpoints):
@@ -228,14 +282,7 @@ class WorkerCheckpoints(Checkpoints):
         Raises `OSError` where the disk is full or may not be written to; what was there stays, and
         nothing half-written does.
         """
-        tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
-        document = {
-            "state": state_scalars(state),
-            "model": replica.model,
-            "schedule": replica.schedule,
-            **progress_of(replica),
-        }
-        return self._save(state.rounds_completed, tensors, document)
+        return self.write(Snapshot.of_worker(replica, state))
 
     def set_aside(self, *, after: int) -> Path | None:
         """Rename the newest checkpoint, if it is of a round after `after`; return the new folder.
@@ -295,13 +342,26 @@ class SyncerCheckpoints(Checkpoints):
 
     stem, digits, file, kept = "merge-", 9, "syncer.safetensors", 2
 
-    def save(self, state: MethodState) -> int:
+    def save(self, state: MethodState, parts: Mapping[str, Sequence[slice]] | None = None) -> int:
         """Write the state, and return its number. On disk when this returns.
+
+        Args:
+            parts: see `gossamer.methods.base.Method.syncer_parts`. Each gets a file, which is
+                written only if it is new. Its tensors are named "vector@offset".
 
         Raises `OSError` where the disk is full or may not be written to; what was there stays.
         """
         number = max(self.numbers(), default=-1) + 1  # replays count merges
-        self._save(number, state_tensors(state), {"state": state_scalars(state)})
+        tensors = state_tensors(state)
+        vectors = {name: tensors.pop(name) for name in state.in_parts} if parts else {}
+        files = {
+            f"{part}.safetensors": {
+                f"{n}@{s.start}": v[s] for n, v in vectors.items() for s in slices
+            }
+            for part, slices in (parts or {}).items()
+        }
+        document = {"state": state_scalars(state), "parts": list(files)}
+        self.write(Snapshot(number, tensors, document, files))
         return number
 
     def load(self, blank: MethodState) -> MethodState:
@@ -315,10 +375,14 @@ class SyncerCheckpoints(Checkpoints):
         document = self._document(numbers[-1])
         path, tensors = self._folder(numbers[-1]) / self.file, state_tensors(blank)
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
+        if files := [path.with_name(name) for name in document.get("parts", ())]:
+            _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts})
+        self._written.clear()  # merges that were lost are made again, under the same names
         return _state(path, blank, tensors | _read_into(path, fixed), document)
 
     def forget(self) -> None:
         """Remove all of them, as the run begins anew."""
+        self._written.clear()
         for number in complete(self.root, self.stem):
             remove(self._folder(number))
 
@@ -328,6 +392,21 @@ def _state(path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str,
         return with_tensors(type(blank), tensors, document["state"])
     except TypeError as error:  # too many fields, or too few
         raise CheckpointError(f"{path} is of another method: {error}") from None
+
+
+def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
+    """Fill vectors from the files of their parts. Raises `CheckpointError` as `_read_into` does."""
+    missing = sum(vector.numel() for vector in vectors.values())
+    for path in files:
+        for key, values in read_tensors(path):
+            name, _, offset = key.partition("@")
+            place = vectors[name][int(offset) :][: len(values)] if name in vectors else None
+            if place is None or (place.shape, place.dtype) != (values.shape, values.dtype):
+                raise CheckpointError(f"{path} is of another model")
+            place.copy_(values)
+            missing -= len(values)
+    if missing:
+        raise CheckpointError(f"{files[0].parent} is of another model")
 
 
 def _read_into(path: Path, places: dict[str, Tensor]) -> dict[str, Tensor]:

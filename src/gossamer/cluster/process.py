@@ -80,6 +80,7 @@ class Process(Participant):
         self.job, self._link, self._events = job, link, events
         self._engine = job.build_engine()
         _, (self._replica,) = self._engine.new_replicas(1)
+        self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=self.role)
         self._arithmetic = ThreadPoolExecutor(1, thread_name_prefix=f"{self.role}-arithmetic")
         self.progress = ProcessProgress()
@@ -495,5 +496,5 @@ class Process(Participant):
             present_syncers=lambda: self._newest_view().running_syncers(),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=self._beside if self._replica.layout.numel >= LONG_VECTOR else None,
+            beside=self._beside if self._is_large else None,
         )

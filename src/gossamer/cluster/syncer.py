@@ -118,7 +118,7 @@ class SyncerProcess(Process):
         state = self.job.method.init_syncer(self._replica, self.job.training.workers)
         if entry.start == "checkpoint":
             state = await self._aside("loading a merge", self._checkpoints.load, state)
-            self._events("back", {"merge": entry.round, "digest": _digest(state)})
+            self._events("back", {"merge": entry.round})
         else:
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
@@ -150,7 +150,9 @@ class SyncerProcess(Process):
             await asyncio.wait([method])
 
     async def _save(self, state: MethodState) -> int:
-        return await self._aside("saving a merge", self._checkpoints.save, state)
+        # For a small model one file is faster than a link for each part.
+        parts = self.job.method.syncer_parts(state, self._replica.layout) if self._is_large else {}
+        return await self._aside("saving a merge", self._checkpoints.save, state, parts)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Save a merge before its result is sent."""
@@ -158,8 +160,7 @@ class SyncerProcess(Process):
         self.progress.counter += 1
         if time.monotonic() - self._told_s >= TELL_EVERY_S:
             self._told_s = time.monotonic()
-            told = {"merge": number, "digest": _digest(state), **self.totals()}
-            self._events("merged", told)
+            self._events("merged", {"merge": number, **self.totals()})
 
     def totals(self) -> dict[str, Any]:
         """Return the sums for the summary. Times are 0, as a syncer does not train."""

@@ -6,14 +6,15 @@ import asyncio
 import math
 import tempfile
 import time
+from collections.abc import Awaitable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.checkpoint import Offer, WorkerCheckpoints
+from gossamer.cluster.checkpoint import Offer, Snapshot, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.journal import Journal
-from gossamer.cluster.process import Events, Process, Work, silent
+from gossamer.cluster.process import FILES_AT_MOST_S, Events, Process, Work, silent
 from gossamer.cluster.reservations import free_port, keep_place
 from gossamer.cluster.results import FINAL, write_summary
 from gossamer.cluster.tensor_file import Aside
@@ -28,6 +29,7 @@ from gossamer.members.dismissal import is_dismissed
 from gossamer.members.donor import Donor
 from gossamer.members.messages import Entry, Standing, Status
 from gossamer.members.worker import Worker
+from gossamer.training.memory import free_host_bytes
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
@@ -73,6 +75,9 @@ class WorkerProcess(Process, Worker):
         self._told_equal_work = False
         self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
         self._moments_of: int | None = None  # rounds of its checkpoint that it had moments from
+        self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
+        self._write_s = 0.0  # how long the last checkpoint took
+        self._passed_s = -math.inf  # when the last boundary was passed
 
     @property
     def worker(self) -> int:
@@ -206,7 +211,10 @@ class WorkerProcess(Process, Worker):
         if self.root is not None:  # of a run that had ended, and goes on with more rounds
             (self.root / FINAL).unlink(missing_ok=True)
         with self._taped(self._ctx, moments_of=self._moments_of):
-            await super()._run_method(state)
+            try:
+                await super()._run_method(state)
+            finally:
+                await self._finish_writing()
 
     async def _begin(self) -> MethodState:
         if self.progress.began_s is not None or self._took_donation:
@@ -282,7 +290,8 @@ class WorkerProcess(Process, Worker):
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Send the state to joiners, save it, and report the round."""
-        index = state.rounds_completed
+        index, round_s = state.rounds_completed, time.monotonic() - self._passed_s
+        await self._finish_writing()
         try:
             await self._at_boundary(ctx, state)
         except OutOfSync:
@@ -292,21 +301,27 @@ class WorkerProcess(Process, Worker):
         every = self.job.checkpoint_every
         is_last = index < ctx.num_rounds and is_dismissed(self._newest_view(), self.place, index)
         due = is_last or (every and index % every == 0)
+        snapshot = None
         if index and due:
-            await self._save(state, is_last=is_last)
+            if not is_last and index < ctx.num_rounds:
+                snapshot = await self._copy_to_save(state, round_s)
+            if snapshot is None:
+                await self._save(state, is_last=is_last)
         progress = self.progress
         self._tell_equal_work()
-        self._events(
-            "boundary",
-            {
-                "round": index,
-                "loss": progress.loss,
-                "utilization": progress.utilization(),
-                "digest": await self._told_digest(state),
-                "activity": ctx.round_activity,
-                **progress.totals(),
-            },
-        )
+        told = {
+            "round": index,
+            "loss": progress.loss,
+            "utilization": progress.utilization(),
+            "digest": await self._told_digest(state),
+            "activity": ctx.round_activity,
+            **progress.totals(),
+        }
+        if snapshot is None:
+            self._events("boundary", told)
+        else:
+            self._writing = asyncio.create_task(self._write_behind(snapshot, told), name="saving")
+        self._passed_s = time.monotonic()
         if is_last:
             await self._donor.finish()
             await self._transport.settled()
@@ -315,16 +330,50 @@ class WorkerProcess(Process, Worker):
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done
 
+    async def _copy_to_save(self, state: MethodState, round_s: float) -> Snapshot | None:
+        """Return a copy of a learner's state, to write during training; None: save it now.
+
+        That needs room for the copy, and a disk that is done well within a round: otherwise a crash
+        could cost two rounds. Small models are saved in no time.
+        """
+        is_learner = self._method.num_syncers > 0 and self._checkpoints is not None
+        if not is_learner or not self._is_large or 2 * self._write_s > round_s:
+            return None
+        snapshot = Snapshot.of_worker(self._replica, state)
+        size = sum(tensor.nbytes for tensor in snapshot.tensors.values())
+        if size * self.job.training.workers > (free_host_bytes() or 0) / 2:  # all may be here
+            return None
+        return await self._aside("copying its state for a checkpoint", snapshot.copied)
+
+    async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
+        """Write a checkpoint, then report its round: listeners count on finding it."""
+        assert self._checkpoints is not None
+        await self._written(asyncio.to_thread(self._checkpoints.write, snapshot))
+        self._events("boundary", told)
+
+    async def _finish_writing(self) -> None:
+        """Wait for the checkpoint that is being written, if there is one. Raises its error."""
+        if self._writing is not None:
+            with self.progress.busy("saving a checkpoint", FILES_AT_MOST_S):
+                await asyncio.wait([self._writing])  # goes on if this is cancelled
+            done, self._writing = self._writing, None
+            done.result()
+
     async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
-        """Write a checkpoint, if this worker has a folder.
+        """Write a checkpoint now, if this worker has a folder."""
+        if self._checkpoints is not None:
+            work = self._aside("saving a checkpoint", self._checkpoints.save, self._replica, state)
+            await self._written(work, is_last=is_last)
+
+    async def _written(self, writing: Awaitable[Path], *, is_last: bool = False) -> None:
+        """Wait until a checkpoint is written, and have it copied to the run's URL.
 
         If one fails that is not the last, training goes on for a while: the disk may have room
         again by the next one, or the file server be back.
         """
-        if self._checkpoints is None:
-            return
+        began_s = time.monotonic()
         try:
-            await self._aside("saving a checkpoint", self._checkpoints.save, self._replica, state)
+            await writing
         except OSError as error:
             now_s = time.monotonic()
             self._unsaved_since_s = min(now_s, self._unsaved_since_s)
@@ -335,7 +384,7 @@ class WorkerProcess(Process, Worker):
                 f"none can be written for {UNSAVED_AT_MOST_S:g} s"
             )
             return
-        self._unsaved_since_s = math.inf
+        self._unsaved_since_s, self._write_s = math.inf, time.monotonic() - began_s
         if self._copies is not None:
             self._copies.push()
 

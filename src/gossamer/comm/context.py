@@ -58,10 +58,12 @@ class MethodState:
             boundary, so that a joiner is sent them once.
         by_learner: names of a syncer's tensors that have a column for each learner, and grow where
             more come; see `comm.state.make_room`.
+        in_parts: names of a syncer's vectors that `Method.syncer_parts` divides.
     """
 
     equals_parameters: ClassVar[tuple[str, ...]] = ()
     by_learner: ClassVar[tuple[str, ...]] = ()
+    in_parts: ClassVar[tuple[str, ...]] = ()
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)

@@ -19,7 +19,7 @@ from gossamer.errors import ConfigError
 from gossamer.settings import Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
-from gossamer.training.settings import Training
+from gossamer.training.settings import OWN_STEPS, Training, with_own_steps
 
 S = TypeVar("S", bound=MethodState)
 
@@ -186,6 +186,15 @@ class Method(Settings):
         """One syncer's loop, without end; `ctx.checkpoint(state)` makes what it did durable."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
 
+    def syncer_parts(
+        self, state: MethodState, layout: ParameterLayout
+    ) -> dict[str, tuple[slice, ...]]:
+        """Return the slices that merges change separately, by names that change with the values.
+
+        A syncer's checkpoint then writes only what is new. Empty: each merge changes everything.
+        """
+        return {}
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 
@@ -230,18 +239,6 @@ class Method(Settings):
         return own
 
 
-# What [train] says of a method that makes its own steps: a plain step, of a plain gradient.
-_OWN_STEPS: dict[str, Any] = {
-    "optimizer": "sgd",
-    "momentum": 0.0,
-    "weight_decay": 0.0,
-    "clip_norm": 0.0,
-    "beta1": Training.model_fields["beta1"].default,
-    "beta2": Training.model_fields["beta2"].default,
-    "epsilon": Training.model_fields["epsilon"].default,
-}
-
-
 def training_of(method: Method, training: Training) -> Training:
     """Return the training settings that apply with `method`.
 
@@ -258,7 +255,7 @@ def training_of(method: Method, training: Training) -> Training:
         )
     if not method.makes_own_steps:
         return training
-    for name, plain in _OWN_STEPS.items():
+    for name, plain in OWN_STEPS.items():
         value = getattr(training, name)
         if name in training.model_fields_set and value != plain:
             raise ConfigError(
@@ -266,11 +263,6 @@ def training_of(method: Method, training: Training) -> Training:
                 f"with no inner optimizer, weight decay or clipping; leave it out, or set {plain!r}"
             )
     return with_own_steps(training)
-
-
-def with_own_steps(training: Training) -> Training:
-    """Return the training settings of a method that makes its own steps."""
-    return Training(**{**training.model_dump(exclude_unset=True), **_OWN_STEPS})
 
 
 def outer_learning_rate(default: float = 0.7) -> Any:

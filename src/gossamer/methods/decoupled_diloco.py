@@ -130,6 +130,7 @@ class SyncerState(MethodState):
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
+    in_parts: ClassVar[tuple[str, ...]] = ("point", "momentum")
 
     point: Tensor
     momentum: Tensor
@@ -302,6 +303,12 @@ class DecoupledDiLoCo(Method):
             merged_in=torch.zeros(count, num_workers, dtype=torch.int64),
             merged_tokens=torch.zeros(count, num_workers, dtype=torch.int64),
         )
+
+    def syncer_parts(
+        self, state: MethodState, layout: ParameterLayout
+    ) -> dict[str, tuple[slice, ...]]:
+        versions = state_of(SyncerState, state).versions.tolist()
+        return {f"fragment-{f.index}-{versions[f.index]}": f.slices for f in self.cut(layout)}
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         ctx, state = with_letters(ctx), state_of(SyncerState, state)

@@ -210,14 +210,14 @@ def activation_bytes(task: Task, training: Training) -> int | None:
 
 def free_bytes(device: torch.device) -> dict[str, int | None]:
     """Return the bytes that are free in host memory and on a device; None where not known."""
-    free = {"cpu": _free_host_bytes()}
+    free = {"cpu": free_host_bytes()}
     if device.type != "cpu":
         ask = getattr(torch.get_device_module(device), "mem_get_info", None)
         free[device.type] = None if ask is None else int(ask(device)[0])
     return free
 
 
-def _free_host_bytes() -> int | None:
+def free_host_bytes() -> int | None:
     """Return what the machine has free, or this process's container where that is less."""
     free = [_number(Path("/proc/meminfo"), "MemAvailable:", 1024)]
     limit = _number(_CGROUP / "memory.max")

@@ -209,3 +209,20 @@ def refuse_sequence_length(train: Training, task: str) -> None:
             f"train.sequence_length: {train.sequence_length} would be ignored, as the task "
             f"{task!r} has no sequences; leave it out"
         )
+
+
+# [train] for a method that makes its own steps: a plain step, of a plain gradient.
+OWN_STEPS: dict[str, Any] = {
+    "optimizer": "sgd",
+    "momentum": 0.0,
+    "weight_decay": 0.0,
+    "clip_norm": 0.0,
+    "beta1": Training.model_fields["beta1"].default,
+    "beta2": Training.model_fields["beta2"].default,
+    "epsilon": Training.model_fields["epsilon"].default,
+}
+
+
+def with_own_steps(training: Training) -> Training:
+    """Return the training settings of a method that makes its own steps."""
+    return Training(**{**training.model_dump(exclude_unset=True), **OWN_STEPS})
