@@ -1,4 +1,4 @@
-"""Random fault plans by the thousand: what must hold after each is in `testing.fault_cases`.
+"""Random fault plans by the thousand: what must hold after each is in `tests/harnesses`.
 
     python benchmarks/fault_plans.py --seeds 0-4999 --out plans.jsonl
     python benchmarks/fault_plans.py --seeds 17-17        # the same run again, with its plan

@@ -12,7 +12,8 @@ GossamerError
 │   ├── PeerLost                  the process at the other end is gone
 │   ├── TimedOut                  nothing came within the deadline
 │   ├── CollectiveFailed          an all-or-nothing collective did not complete
-│   │   └── ResultsDiffer         workers were about to adopt different results of it
+│   │   └── WorkerFaulty          a worker's messages were invalid
+│   │       └── ResultsDiffer     workers were about to adopt different results of it
 │   └── OutOfSync                 the others have gone on without this worker, which has to rejoin
 ├── SimulationError               the simulated world found something that must not happen
 │   ├── Deadlock                  every task waits and no timer is left
@@ -89,7 +90,15 @@ class CollectiveFailed(CommError):
     """An all-or-nothing collective did not complete; nobody used its result."""
 
 
-class ResultsDiffer(CollectiveFailed):
+class WorkerFaulty(CollectiveFailed):
+    """An average has failed because of `workers`, not because of the links between them."""
+
+    def __init__(self, message: str, workers: tuple[int, ...]) -> None:
+        self.workers = workers
+        super().__init__(message)
+
+
+class ResultsDiffer(WorkerFaulty):
     """Workers hold different results of an average that all should adopt alike.
 
     Args:
@@ -98,11 +107,11 @@ class ResultsDiffer(CollectiveFailed):
     """
 
     def __init__(self, what: str, workers: tuple[int, ...]) -> None:
-        self.workers = workers
         names = ", ".join(map(str, workers))
         super().__init__(
             f"{what}: workers hold different results of it, and those that differ are: {names}. "
-            f"Where this repeats itself, look for faulty memory or a faulty network card there"
+            f"Where this repeats itself, look for faulty memory or a faulty network card there",
+            workers,
         )
 
 

@@ -67,7 +67,7 @@ from gossamer.members.plan import KEEPALIVE_S
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.testing.agent import enter_namespace
-from gossamer.testing.damage import DAMAGES, damaging, first_attempt_of
+from gossamer.testing.damage import DAMAGES, damaging, faulty_from, first_attempt_of
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
@@ -381,6 +381,8 @@ def run_program(options: dict[str, Any], address: str) -> None:
         run_own_loop(options, tell)
     else:
         hold_at(holds, options.get("mute", {}))
+        if "lasting_fault" in options:
+            WorkerContext.dispatch = faulty_from(*options["lasting_fault"])  # type: ignore[method-assign]
         if "damage" in options:
             faulty, damage, round_index = options["damage"]
             concerns = first_attempt_of(round_index)

@@ -95,6 +95,17 @@ def test_two_workers_that_never_agree_end_the_run_which_names_both(
         run_workers(2, average)
 
 
+def test_a_worker_whose_vector_has_another_length_is_named_and_left_out() -> None:
+    """It complains of all others, as they do of it."""
+
+    async def work(ctx: Context, round_: Round) -> None:
+        await all_reduce_until_complete(ctx, round_, "x", torch.ones(30 if ctx.worker else 60))
+
+    outcome = run_workers(3, work)
+    assert list(outcome.results) == [1, 2]
+    assert "between worker 0 and the others have a wrong shape" in outcome.lost[0]["reason"]
+
+
 def test_a_vote_that_differs_between_receivers_leaves_no_replica_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

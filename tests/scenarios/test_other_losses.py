@@ -17,9 +17,10 @@ from test_scenarios import ROUND_S, RUN, simulated
 
 from gossamer.errors import RunFailed
 from gossamer.members.context import WorkerContext
+from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
-from gossamer.testing.damage import DAMAGES, damaging, first_attempt_of
+from gossamer.testing.damage import DAMAGES, damaging, faulty_from, first_attempt_of
 
 Start = Callable[..., Cluster]
 NOBODY_HAS_IT = "none of workers 0, 1, 2 has a checkpoint"
@@ -90,6 +91,31 @@ def test_a_peer_that_sends_nonsense_once_changes_nothing(
     for worker, end in run.finish().items():
         assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
         assert end["summary"]["records"]["retries"]["count"] > 0
+
+
+@pytest.mark.parametrize("world", ["simulated", "processes"])
+@pytest.mark.parametrize("fault", ["one value too many", "NaN", "a later round"])
+def test_a_peer_that_keeps_sending_nonsense_ends_alone(
+    cluster: Start, monkeypatch: pytest.MonkeyPatch, world: str, fault: str
+) -> None:
+    """The others lose nothing: their result is that of a run in which it crashed in that round."""
+    options, told = {**RUN, "rounds": 4}, "messages between worker 1 and the others have a wrong"
+    job = make_job(options, lambda point, round_index: None)
+    given: dict[str, Any] = {"method": job.method, "task": job.task, "training": job.training}
+    given |= {"seed": job.seed, "timing": Timing(step_time=ROUND_S / job.method.inner_steps)}
+    crashed = simulate(**given, faults=Faults(crashes=[CrashAt(worker=1, start=2 * ROUND_S + 1)]))
+    if world == "simulated":
+        monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(1, fault, 2))
+        result = simulate(**given)
+        (lost,) = result.summary["lost"]
+        assert lost["worker"] == 1 and told in lost["reason"]
+        assert torch.equal(result.parameters[::2], crashed.parameters[::2])
+        return
+    run = cluster(**{**options, "deadline_s": 60.0})
+    run.start_all(lasting_fault=(1, fault, 2))
+    assert told in run.coordinator.wait("lost", worker=1)["reason"]
+    for process in run.others(1):
+        assert process.wait("end")["parameters"] == bytes(crashed.parameters[0].numpy()).hex()
 
 
 def test_a_simulated_worker_that_returns_in_the_last_round_has_no_result() -> None:

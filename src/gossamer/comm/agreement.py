@@ -2,7 +2,8 @@
 
 An average that all adopt is handed out in parts, each by its owner. A worker votes for it with a
 digest of the parts that it holds. Attempts after the first vote with one digest for each owner, so
-that an owner that hands out different parts can be told from a receiver that spoils them.
+that an owner that hands out different parts can be told from a receiver that spoils them. A vote
+against the result names the workers whose messages were invalid.
 """
 
 from __future__ import annotations
@@ -10,20 +11,22 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Context
+from gossamer.comm.context import Context, Round
 from gossamer.comm.ledger import BALLOT
-from gossamer.errors import CollectiveFailed, ResultsDiffer
+from gossamer.errors import CollectiveFailed, CommError, ResultsDiffer, WorkerFaulty
 
-DISPUTES_MAX = 3  # attempts with results that differ until who differs has to leave
+DISPUTES_MAX = 3  # attempts that a faulty worker may spoil before it has to leave
 
 NO = 0
 """The digest of a worker that holds no complete result."""
 
+_INVALID = 1  # in a vote against the result: a message of this worker was invalid
 _RAISED = 0xA5A5_5A5A_C3C3_3C3C  # a `Flag` that is set: no damage is likely to make 0 of it
 
 
@@ -41,16 +44,20 @@ def digest_of(numbers: Sequence[int], num_bytes: int = 8) -> int:
 
 
 def ballot_of(
-    checksums: Sequence[Sequence[int]] | None, num_owners: int, attempt: int, flag: Flag | None
+    checksums: Sequence[Sequence[int]] | None,
+    invalid: Sequence[bool],
+    attempt: int,
+    flag: Flag | None,
 ) -> Tensor:
     """Return a worker's vote: one digest, or one for each owner after the first attempt.
 
     Args:
         checksums: by owner, of the parts that came from it; None for a vote against the result.
+        invalid: by owner, whether a message of it was invalid; never for the voter itself.
         flag: follows the digests; all workers of the average have one, or none has.
     """
     if checksums is None:
-        digests = [NO] * num_owners
+        digests = [_INVALID if is_invalid else NO for is_invalid in invalid]
     else:
         digests = [digest_of(of_owner) for of_owner in checksums]
     if attempt == 0:
@@ -68,7 +75,8 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
         ballots: by worker, in order; None: not heard.
         flag: this worker's; set if the result holds and any vote has it set.
 
-    Raises `ResultsDiffer` where all have a result, and not the same.
+    Raises `ResultsDiffer` where all have a result, and not the same, and `WorkerFaulty` where a
+    vote tells of invalid messages.
     """
     heard = {worker: ballot for worker, ballot in ballots.items() if ballot is not None}
     votes = {worker: tuple(ballot.tolist()) for worker, ballot in heard.items()}
@@ -77,6 +85,7 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
         flags = {vote[-1] for vote in votes.values()}
         votes = {worker: vote[:-1] for worker, vote in votes.items() if vote[-1] in (0, _RAISED)}
     if len(votes) < len(ballots) or any(NO in vote for vote in votes.values()):
+        _check_complaints(what, list(ballots), votes)
         raise CollectiveFailed(what)
     if differing := who_differs(votes):
         raise ResultsDiffer(what, differing)
@@ -84,25 +93,60 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
         flag.is_set = _RAISED in flags
 
 
+def _check_complaints(
+    what: str, workers: Sequence[int], votes: Mapping[int, tuple[int, ...]]
+) -> None:
+    """Raise `WorkerFaulty` if votes tell of invalid messages.
+
+    It names the worker that most complaints are about or from, as a receiver may be at fault too.
+    """
+    complaints = [
+        (voter, sender)
+        for voter, vote in votes.items()
+        for sender, digest in zip(workers, vote, strict=False)
+        if digest == _INVALID and NO in vote
+    ]
+    if not complaints:
+        return
+    made, got = (Counter(ends) for ends in zip(*complaints, strict=True))
+    faulty = max(workers, key=lambda worker: (made[worker] + got[worker], got[worker], worker))
+    raise WorkerFaulty(
+        f"{what}: messages between worker {faulty} and the others have a wrong shape, type or "
+        f"round, or values that are not finite. Check that it runs the same code as they do, and "
+        f"look for faulty memory there",
+        (faulty,),
+    )
+
+
 class Disputes:
-    """Attempts at one average that ended with results that differ."""
+    """The failed attempts at one average that a worker is to blame for.
+
+    Attributes:
+        may_be_behind: a peer that sends messages of a later round is believed to be there. That
+            cannot be before this worker has voted for a result, unless it was left out.
+    """
 
     def __init__(self) -> None:
-        self._counts: Counter[int] = Counter()  # by epoch, as who differs may have left since
+        self._counts: Counter[int] = Counter()  # by epoch, as a faulty worker may have left since
+        self.may_be_behind = False
 
-    def count(self, ctx: Context, epoch: int, error: CollectiveFailed) -> None:
-        """Take note of a failed attempt with the members of `epoch`.
+    async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
+        """Take note of a failed attempt with the members of `round_`.
 
-        Raises it where results differed `DISPUTES_MAX` times and this worker's was the other one.
-        The others then go on without this worker. Raises it also after twice as many, as then who
-        differs does not know it, and nobody would ever go on.
+        After `DISPUTES_MAX` of them the faulty worker raises the error, and the others wait until
+        it has left. After twice as many all raise it, as nobody would ever go on.
         """
-        if not isinstance(error, ResultsDiffer):
+        if not isinstance(error, WorkerFaulty):
             return
-        ctx.record("differing_results", 1.0)
+        differ, epoch = isinstance(error, ResultsDiffer), round_.members.epoch
+        ctx.record("differing_results" if differ else "invalid_messages", 1.0)
         self._counts[epoch] += 1
         if self._counts[epoch] >= DISPUTES_MAX * (1 if ctx.worker in error.workers else 2):
             raise error
+        if self._counts[epoch] == DISPUTES_MAX and not differ:
+            with suppress(CommError):  # nothing is sent: the wait ends when that worker is gone
+                await ctx.recv(error.workers[0], round_.tag("farewell"))
+            self.may_be_behind = True
 
 
 def who_differs(votes: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:

@@ -20,6 +20,8 @@ take what that decodes to, the owner as well, so that all hold the same bits.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 
 import torch
@@ -44,6 +46,15 @@ from gossamer.errors import (
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
 LAST_LOOK = 0.01  # deadlines: the least time that is given to a message
+
+
+@dataclass
+class _Missed:
+    """The peers whose messages an attempt could not use; the sets are for membership tests only."""
+
+    late: set[int] = field(default_factory=set)  # have let a deadline pass
+    invalid: set[int] = field(default_factory=set)  # have sent something else than was due
+    gone_on: OutOfSync | None = None  # one of these seems to be in a later round
 
 
 async def all_reduce_until_complete(
@@ -76,7 +87,7 @@ async def all_reduce_until_complete(
         NonFiniteError: this worker's own values are not finite, and nothing was sent; or they are
             more than the codec can hold.
         OutOfSync: this worker is no longer a member, or another has gone on without it.
-        ResultsDiffer: this worker's mean was another than the others' again and again.
+        WorkerFaulty: again and again this worker's messages were invalid, or its mean differed.
         CollectiveFailed: `ATTEMPTS_MAX` attempts failed.
     """
     await ctx.compute(check_finite, ctx, values, f"{kind} vector")
@@ -89,11 +100,18 @@ async def all_reduce_until_complete(
         try:
             tag = round_.tag(kind, step=step, attempt=attempt)
             await all_reduce_mean(
-                ctx, tag, round_.members.workers, values, coding, again=again, flag=flag
+                ctx,
+                tag,
+                round_.members.workers,
+                values,
+                coding,
+                again=again,
+                flag=flag,
+                disputes=disputes,
             )
         except CollectiveFailed as error:
             ctx.record("retries", 1.0)
-            disputes.count(ctx, round_.members.epoch, error)
+            await disputes.count(ctx, round_, error)
             epoch, round_ = round_.members.epoch, ctx.refresh_members(round_)
             # Counted anew with other members: some may have begun with them, and all shall meet.
             attempt = attempt + 1 if round_.members.epoch == epoch else 0
@@ -111,6 +129,7 @@ async def all_reduce_mean(
     *,
     again: Callable[[], object] | None = None,
     flag: Flag | None = None,
+    disputes: Disputes | None = None,
 ) -> None:
     """All-reduce: `values` becomes the mean over `workers`, or `CollectiveFailed`.
 
@@ -121,53 +140,68 @@ async def all_reduce_mean(
     Args:
         again: writes to `values` what they hold now, after a failure. Without it a copy is kept.
         flag: goes with the vote; see `Flag`.
+        disputes: of the earlier attempts at this average.
     """
     members = tuple(workers)
     if len(members) == 1:
         return
     if again is None:
         again = partial(values.copy_, await ctx.compute(values.clone))
-    late: set[int] = set()  # membership tests only
+    missed, disputes = _Missed(), disputes or Disputes()
     peers = [worker for worker in members if worker != ctx.worker]
     results_tag = tag._replace(phase=1)
     pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
     means: list[Averaged] = []
-    transfers: list[Transfer] = []
+    transfers: list[dict[int, Transfer]] = []
     intact = True
     for index in range(len(pipeline)):
         flight = await pipeline.advance(index, members)
-        received = await _receive_contributions(ctx, flight, members, late=late)
+        received = await _receive_contributions(ctx, flight, members, missed=missed)
         intact &= len(received) == len(members)
         means.append(await average_chunk(ctx, flight, received))
         del received  # or it would lie here until the next ones have come
         part = results_tag._replace(segment=index)
-        transfers += [ctx.send(peer, part, means[index].payload) for peer in peers]
+        transfers.append({peer: ctx.send(peer, part, means[index].payload) for peer in peers})
     checksums: dict[int, list[int]] = {owner: [] for owner in members}
     for index, flight in enumerate(pipeline.flights):
         part = results_tag._replace(segment=index)
-        results = await _receive_all(ctx, part, peers, flight.chunks, late=late)
+        results = await _receive_all(ctx, part, peers, flight.chunks, missed=missed)
         intact = intact and len(results) == len(peers) and await flight.has_arrived()
         if intact:
             for owner in members:
                 checksums[owner].append(
                     await ctx.compute(_take, flight.chunks[owner], results.pop(owner, None))
                 )
-    ballot = ballot_of(
-        list(checksums.values()) if intact else None, len(members), tag.attempt, flag
+    invalid = [worker in missed.invalid for worker in members]
+    ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
+    disputes.may_be_behind |= intact
+    votes = await _vote(
+        ctx, tag._replace(phase=2), members, ballot, missed, may_be_behind=disputes.may_be_behind
     )
     try:
-        await _vote(ctx, tag._replace(phase=2), members, ballot, late, flag=flag)
+        what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
+        check_votes(what, votes, flag)
     except CollectiveFailed:
-        for flight in pipeline.flights:
-            flight.give_up(peers)
-        for transfer in transfers:
-            transfer.cancel()
+        await _give_up([*(flight.transfers for flight in pipeline.flights), *transfers], missed)
         await ctx.compute(again)
         raise
     pipeline.note_equals()
     if coding.residual is not None:
         for flight, mean in zip(pipeline.flights, means, strict=True):
             await ctx.compute(flight.feed_back, ctx.worker, mean)
+
+
+async def _give_up(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed) -> None:
+    """End the transfers of an attempt that has failed.
+
+    Those to a faulty peer are completed: it has to follow the attempts, to learn of its fault.
+    """
+    for by_peer in transfers:
+        for peer, transfer in by_peer.items():
+            if peer in missed.invalid:
+                with suppress(CommError):
+                    await transfer.delivered()
+            transfer.cancel()
 
 
 def _take(chunk: Written, result: Tensor | None) -> int:
@@ -182,23 +216,24 @@ async def _vote(
     tag: Tag,
     workers: Sequence[int],
     ballot: Tensor,
-    late: set[int],
+    missed: _Missed,
     *,
-    flag: Flag | None,
-) -> None:
-    """Raise `CollectiveFailed` unless all of `workers` vote for the same result and are heard.
+    may_be_behind: bool,
+) -> dict[int, Tensor | None]:
+    """Send this worker's vote, and return all votes by worker; None for one that was not heard.
 
-    Raises `OutOfSync` where one of them has gone on: it had heard all votes of an earlier attempt,
-    and this worker had not.
+    Raises `OutOfSync` where a peer has gone on: it had heard all votes of an earlier attempt, and
+    this worker had not. If that cannot be, and most workers are still here, the peer is at fault.
     """
     peers = [w for w in workers if w != ctx.worker]
     for peer in peers:
         ctx.send(peer, tag, ballot, CONTROL)
     form = dict.fromkeys(peers, AS_IS.of(ballot))
-    heard = await _receive_all(ctx, tag, peers, form, late=late, together=True)
+    heard = await _receive_all(ctx, tag, peers, form, missed=missed, together=may_be_behind)
     heard[ctx.worker] = ballot
-    what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
-    check_votes(what, {worker: heard.get(worker) for worker in workers}, flag)
+    if missed.gone_on is not None and 2 * len(heard) <= len(workers):
+        raise missed.gone_on
+    return {worker: heard.get(worker) for worker in workers}
 
 
 async def average_survivors(
@@ -303,13 +338,13 @@ async def _finish(
 
 
 async def _receive_contributions(
-    ctx: Context, flight: Flight, allowed: tuple[int, ...], *, late: set[int] | None = None
+    ctx: Context, flight: Flight, allowed: tuple[int, ...], *, missed: _Missed | None = None
 ) -> dict[int, Tensor]:
     """Return the contributions to my chunk from workers in `allowed`, by sender, mine included."""
     peers = [w for w in flight.transfers if w in allowed]
     mine = flight.chunks[ctx.worker]
     chunks = dict.fromkeys(peers, mine)
-    received = await _receive_all(ctx, flight.tag, peers, chunks, flight.transfers, late=late)
+    received = await _receive_all(ctx, flight.tag, peers, chunks, flight.transfers, missed=missed)
     return {ctx.worker: mine.source, **received}
 
 
@@ -320,7 +355,7 @@ async def _receive_all(
     chunks: Mapping[int, Written],
     transfers: Mapping[int, Transfer] | None = None,
     *,
-    late: set[int] | None = None,
+    missed: _Missed | None = None,
     together: bool = False,
 ) -> dict[int, Tensor]:
     """Return what comes from `peers`; those whose message is lost, damaged or late are left out.
@@ -330,26 +365,31 @@ async def _receive_all(
     Args:
         chunks: what each one's payload is written as.
         transfers: my own to these peers, given up where nothing comes in return.
-        late: peers that have let a deadline pass before; added to.
+        missed: of earlier messages of this attempt; added to.
         together: raise `OutOfSync` where a peer has gone on without this worker, in place of
             leaving it out.
     """
     received: dict[int, Tensor] = {}
-    late = set() if late is None else late
+    missed = missed or _Missed()
     until = ctx.now() + ctx.deadline
     for peer in peers:
-        left = 0.0 if peer in late else until - ctx.now()
+        left = 0.0 if peer in missed.late else until - ctx.now()
         timeout = max(left, ctx.deadline * LAST_LOOK)
+        payload = None
         try:
             payload = await ctx.recv(peer, tag, timeout=timeout)
             received[peer] = await ctx.compute(chunks[peer].read, payload)
         except CommError as error:
-            if together and isinstance(error, OutOfSync):
-                raise
+            if isinstance(error, OutOfSync):
+                if together:
+                    raise
+                missed.gone_on = error
             if isinstance(error, TimedOut):
-                late.add(peer)
-            # Who sends damaged payloads shall hear me, or it would report me as lost to all.
-            if transfers is not None and not isinstance(error, PayloadCorrupt):
+                missed.late.add(peer)
+            elif payload is not None or isinstance(error, OutOfSync):  # no link does that
+                missed.invalid.add(peer)
+            # A faulty peer shall hear me, or it would report me as lost to all.
+            if transfers is not None and not isinstance(error, PayloadCorrupt | OutOfSync):
                 transfers[peer].cancel()
     return received
 

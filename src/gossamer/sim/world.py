@@ -10,7 +10,7 @@ import asyncio
 from typing import Any
 
 from gossamer.comm.state import below, put_back
-from gossamer.errors import Deadlock, Interrupted, NonFiniteError, ResultsDiffer, RunFailed
+from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, WorkerFaulty
 from gossamer.members.overview import note_of
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
@@ -176,7 +176,7 @@ class World:
         except Interrupted as error:  # as it was told to
             self._office.tell(process, process.ends_in_order(str(error)))
             return self._ends(process, Absence(None, str(error)))
-        except (NonFiniteError, ResultsDiffer) as error:
+        except (NonFiniteError, WorkerFaulty) as error:
             cause = "non_finite" if isinstance(error, NonFiniteError) else "error"
             self._office.tell(process, process.leaves(cause, str(error)))
             return self._ends(process, Absence(None, str(error)))

@@ -42,6 +42,30 @@ def damaging(
     return damaged
 
 
+def ahead(worker: int, rounds: int, concerns: Callable[[Tag], bool]) -> Dispatch:
+    """Return a `WorkerContext.dispatch` by which one worker's messages name a later round."""
+    dispatch = WorkerContext.dispatch
+
+    def mislabelled(ctx: WorkerContext, message: Outgoing) -> Transfer:
+        tag = message.tag
+        if ctx.worker == worker and concerns(tag):
+            message = replace(message, tag=tag._replace(round_index=tag.round_index + rounds))
+        return dispatch(ctx, message)
+
+    return mislabelled
+
+
+def faulty_from(worker: int, fault: str, round_index: int) -> Dispatch:
+    """Return the `dispatch` of a worker with a lasting fault: in `DAMAGES`, or "a later round"."""
+
+    def concerns(tag: Tag) -> bool:
+        return tag.round_index >= round_index
+
+    if fault in DAMAGES:
+        return damaging(worker, DAMAGES[fault], concerns)
+    return ahead(worker, 5, concerns)
+
+
 def first_attempt_of(round_index: int) -> Callable[[Tag], bool]:
     """Return whether a message belongs to the first attempt at a round's average."""
     return lambda tag: tag.round_index == round_index and tag.attempt == 0
