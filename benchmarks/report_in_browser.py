@@ -2,21 +2,27 @@
 
     python benchmarks/report_in_browser.py --out /tmp/pages
 
-It simulates 1,000 rounds of 8 workers, and takes about a minute. While the run goes on, `gossamer
-watch` shows it. No page may write an error to the console, and the report must be below 3 MB. The
-report's policy forbids every request, so that one would be an error.
+It simulates 1,000 rounds of 8 workers in about two minutes. While the run goes on, `gossamer
+watch` shows it. No page may write an error to the console, ask another server, or be wider than the
+screen, and the report must be below 3 MB. A page with the first three faults checks the check.
 """
 
 from __future__ import annotations
 
 import argparse
+import base64
+import json
+import os
 import shutil
-import signal
 import subprocess
 import sys
-import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
 
 import gossamer as gm
 
@@ -30,7 +36,9 @@ batch_size = 1
 learning_rate = 0.01
 [method]
 name = "GlobalM1LocalM2"
-inner_steps = 20
+inner_steps = 2
+[timing]
+step_time = "1s"
 [network]
 bandwidth = "1Mbit/s"
 latency = "10ms"
@@ -43,22 +51,85 @@ return_after = "5min"
 """
 
 
-def photograph(browser: str, url: str, picture: Path, width: int, *options: str) -> int:
-    """Save a picture of a page, and return how many errors it wrote to the console."""
-    with tempfile.TemporaryDirectory() as profile:
-        told = subprocess.run(
-            [
-                browser, "--headless=new", "--no-sandbox", "--disable-gpu", "--hide-scrollbars",
-                f"--user-data-dir={profile}", "--enable-logging=stderr", "--v=0",
-                f"--window-size={width},2600", "--virtual-time-budget=20000",
-                f"--screenshot={picture}", *options, url,
-            ],
-            capture_output=True, text=True, check=True,
-        ).stderr  # fmt: skip
-    console = [line for line in told.splitlines() if "CONSOLE" in line]
-    wrong = [line for line in console if ":INFO:" not in line or "Refused" in line]
-    print(f"{picture.stem}: {width} px wide, {len(wrong)} errors", *wrong, sep="\n", flush=True)
-    return len(wrong)
+IS_DRAWN = """
+const shown = [...document.querySelectorAll(".plot")].filter(place => place.offsetParent);
+return shown.every(place => place.firstChild?.offsetHeight > 50)
+    && (window.Bokeh?.documents ?? []).every(figure => figure.is_idle);
+"""
+CHOICES = 'document.querySelectorAll(".choice input")'
+FAULTY = '<img src="http://127.0.0.1:9/x"><p style="width:900px">wide<script>undefined()</script>'
+PATIENCE_S = 120.0
+
+
+def call(url: str, method: str = "POST", /, **body: Any) -> Any:
+    """Return the answer to a command of the WebDriver protocol."""
+    data = json.dumps(body).encode() if method == "POST" else None
+    with urlopen(Request(url, data, method=method)) as answer:
+        return json.load(answer)["value"]
+
+
+@contextmanager
+def browser(width: int, *, dark: bool) -> Iterator[str]:
+    """Start Chromium, and yield the URL of its session."""
+    options = {
+        "args": ["--headless=new", "--disable-gpu", "--disable-background-networking"],
+        # A window cannot be as narrow as a phone.
+        "mobileEmulation": {"deviceMetrics": {"width": width, "height": 2600, "pixelRatio": 1}},
+    }
+    options["args"] += ["--no-sandbox"] * (os.geteuid() == 0)
+    options["args"] += ["--blink-settings=preferredColorScheme=0"] * dark
+    logs = {"browser": "ALL", "performance": "ALL"}
+    wanted = {"alwaysMatch": {"goog:chromeOptions": options, "goog:loggingPrefs": logs}}
+    with subprocess.Popen(["chromedriver"], stdout=subprocess.PIPE, text=True) as driver:
+        assert driver.stdout is not None
+        started = next(line for line in driver.stdout if "started successfully" in line)
+        base = f"http://127.0.0.1:{started.split()[-1].rstrip('.')}"
+        try:
+            yield f"{base}/session/{call(f'{base}/session', capabilities=wanted)['sessionId']}"
+        finally:
+            call(f"{base}/shutdown")
+
+
+def visit(url: str, picture: Path, width: int, *, dark: bool = False) -> tuple[int, int, int]:
+    """Save a picture of a page, and draw each of its figures.
+
+    Returns its console errors, its requests to other servers, and the pixels that it is too wide.
+    """
+    with browser(width, dark=dark) as session:
+
+        def run(script: str) -> Any:
+            return call(f"{session}/execute/sync", script=script, args=[])
+
+        def wait_for_figures() -> None:
+            due_s = time.monotonic() + PATIENCE_S
+            while not run(IS_DRAWN):
+                if time.monotonic() > due_s:
+                    sys.exit(f"{picture.stem}: its figures are not drawn")
+                time.sleep(0.5)
+
+        call(f"{session}/url", url=url)
+        wait_for_figures()
+        if url.startswith("http"):
+            time.sleep(5.0)  # for two updates of a live page
+            wait_for_figures()
+        picture.write_bytes(base64.b64decode(call(f"{session}/screenshot", "GET")))
+        for index in range(run(f"return {CHOICES}.length")):
+            run(f"{CHOICES}[{index}]?.click()")
+            wait_for_figures()
+        excess = run("return document.documentElement.scrollWidth") - width
+        console = call(f"{session}/se/log", type="browser")
+        network = call(f"{session}/se/log", type="performance")
+    errors = [line["message"] for line in console if line["level"] == "SEVERE"]
+    events = [json.loads(line["message"])["message"] for line in network]
+    asked = [
+        e["params"]["request"]["url"] for e in events if e["method"] == "Network.requestWillBeSent"
+    ]
+    others = [
+        u for u in asked if u.startswith("http") and urlsplit(u).netloc != urlsplit(url).netloc
+    ]
+    found = f"{len(errors)} errors, {len(others)} requests, {excess} px too wide"
+    print(f"{picture.stem}, {width} px: {found}", *errors, *others, sep="\n  ", flush=True)
+    return len(errors), len(others), excess
 
 
 def gossamer(*arguments: str, stderr: int | None = None) -> subprocess.Popen[str]:
@@ -79,29 +150,34 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__)
     arguments.add_argument("--out", type=Path, required=True, help="folder for pages and pictures")
     out = arguments.parse_args().out
-    browser = shutil.which("chromium") or shutil.which("google-chrome")
-    if browser is None:
-        sys.exit("needs chromium or google-chrome in PATH")
+    if shutil.which("chromedriver") is None:
+        sys.exit("needs chromedriver in PATH; on Debian: apt-get install chromium-driver")
     out.mkdir(parents=True, exist_ok=True)
     (out / "recipe.toml").write_text(RECIPE)
     run, page = out / "run", out / "report.html"
-    dark = "--blink-settings=preferredColorScheme=0"
+    (out / "faulty.html").write_text(FAULTY)
+    if not all(visit((out / "faulty.html").resolve().as_uri(), out / "faulty.png", 390)):
+        sys.exit("a fault of the faulty page was not found")
 
     training = gossamer("train", str(out / "recipe.toml"), "--out", str(run))
     while not (run / "metrics.jsonl").exists() and training.poll() is None:
         time.sleep(0.1)
     with gossamer("watch", str(run), stderr=subprocess.PIPE) as watching:
-        errors = photograph(browser, told(watching, "http"), out / "live.png", 1200)
-        print(f"the run {'went on' if training.poll() is None else 'had ended'} meanwhile")
-        watching.send_signal(signal.SIGINT)
+        try:
+            url = told(watching, "http")
+            faults = [*visit(url, out / "live.png", 1200)]
+            print(f"the run {'went on' if training.poll() is None else 'had ended'} meanwhile")
+            faults += visit(url, out / "live-phone.png", 390, dark=True)
+        finally:
+            watching.terminate()
     if training.wait() or gossamer("report", str(run), "--out", str(page)).wait():
         sys.exit("the run or its report has failed")
 
-    errors += photograph(browser, page.resolve().as_uri(), out / "desk.png", 1200)
-    errors += photograph(browser, page.resolve().as_uri(), out / "phone.png", 390, dark)
+    faults += visit(page.resolve().as_uri(), out / "desk.png", 1200)
+    faults += visit(page.resolve().as_uri(), out / "phone.png", 390, dark=True)
     size = page.stat().st_size / 1e6
     print(f"gossamer {gm.__version__}: {size:.2f} MB for 1,000 rounds of 8 workers")
-    sys.exit(errors > 0 or size >= 3)
+    sys.exit(any(faults) or size >= 3)
 
 
 if __name__ == "__main__":

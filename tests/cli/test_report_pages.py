@@ -267,6 +267,15 @@ def test_a_live_page_gets_what_is_new_and_shows_nobody_else(crashed: Record) -> 
                 urllib.request.urlopen(refused)
 
 
+def test_each_update_of_a_live_page_names_one_part_of_its_figure(crashed: Record) -> None:
+    """Bokeh raises an error for a name that two parts have, and the page then stands still."""
+    page = Page("x", [crashed], live=True)
+    items = json.loads(page.html().split('id="items">')[1].split("</script>")[0])
+    for figure, sources in json.loads(page.news())["columns"].items():
+        for name in sources:
+            assert json.dumps(items[figure]).count(f'"name": "{items["source"]}{name}"') == 1
+
+
 def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
     def answer(rounds: int, blocked_s: float) -> dict[str, Any]:
         worker = {

@@ -28,6 +28,7 @@ from gossamer.shell import needs_extra
 from gossamer.units import format_duration
 
 _FAULTS_SHOWN = 200
+_SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
 _PAUSE_MS = 2000  # between two looks at a run that goes on
 
 
@@ -82,6 +83,7 @@ class Page:
 
         items = {plot.name: _item(plot) for plot in self.plots}
         about = {"shape": self._shape, "live": self.live, "pause_ms": _PAUSE_MS, **items}
+        about["source"] = _SOURCE
         script = "\n".join(Resources(mode="inline", components=["bokeh"]).js_raw)
         return _rendered(
             "report.html",
@@ -158,7 +160,9 @@ def _item(plot: Plot) -> dict[str, Any]:
     from bokeh.embed import json_item
     from bokeh.models import ColumnDataSource
 
-    sources = {name: ColumnDataSource(dict(c), name=name) for name, c in plot.columns.items()}
+    sources = {
+        name: ColumnDataSource(dict(c), name=_SOURCE + name) for name, c in plot.columns.items()
+    }
     return dict(json_item(plot.draw(sources)))
 
 

@@ -18,7 +18,7 @@ for (const input of document.querySelectorAll(".choice input")) {
     for (const part of document.querySelectorAll("[data-group]")) {
       if (part.dataset.group === input.name) part.hidden = part.dataset.choice !== input.value;
     }
-    drawVisible();
+    drawing = drawing.then(drawVisible); // in turn, or figures would get each other's documents
   });
 }
 
@@ -44,9 +44,12 @@ async function follow() {
   for (const [id, sources] of Object.entries(answer.columns)) {
     const doc = drawn.get(id);
     if (!doc) continue;
-    for (const [name, columns] of Object.entries(sources)) doc.get_model_by_name(name).data = columns;
+    for (const [name, columns] of Object.entries(sources)) {
+      doc.get_model_by_name(items.source + name).data = columns;
+    }
   }
   setTimeout(follow, items.pause_ms);
 }
 
-drawVisible().then(() => { if (items.live) follow(); });
+let drawing = drawVisible();
+drawing.then(() => { if (items.live) follow(); });
