@@ -18,11 +18,11 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from gossamer.commands.reproduce import Pace, table_of
+from gossamer.commands.cells import print_findings
+from gossamer.commands.reproduce import Pace
 from gossamer.commands.running import stopping_on_signals
 from gossamer.config import load_recipe
 from gossamer.methods import find_method
-from gossamer.report.tables import stdout_console
 from gossamer.reproduce.findings import findings_of
 from gossamer.reproduce.tuned import Contender, Results, TunedComparison, carry_out
 
@@ -63,7 +63,7 @@ def main() -> None:
     )
     with stopping_on_signals() as stop:
         carry_out(comparison, given.together, stop, Pace().show)
-    stdout_console().print(table_of(findings_of(comparison, str(given.recipe))))
+    print_findings([findings_of(comparison, str(given.recipe))])
 
 
 if __name__ == "__main__":

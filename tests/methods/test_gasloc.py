@@ -110,6 +110,7 @@ def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: flo
         ("ring", 0.8, 0.7),
         ("random_pairs", 0.8, 0.7),
         ("random_ring", 1.0, 0.0),
+        ("random_ring", 0.9, 0.6),
         ("complete", 0.8, 0.7),
     ],
 )

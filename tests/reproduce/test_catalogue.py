@@ -12,6 +12,7 @@ from gossamer.errors import ConfigError
 from gossamer.reproduce.catalogue import TABLES, find_tables
 from gossamer.reproduce.findings import Contest, Order
 from gossamer.reproduce.tuned import Results
+from gossamer.sim.bandwidth import SETTINGS
 
 CONTESTS = {name: table.make for name, table in TABLES.items() if isinstance(table.make, Contest)}
 
@@ -53,10 +54,20 @@ def test_a_paper_stands_for_all_its_tables() -> None:
     assert [table.name for table in find_tables("local-mixvr/rounds")] == ["local-mixvr/rounds"]
 
 
-@pytest.mark.parametrize(
-    ("name", "hint"),
-    [("gaslok", "did you mean 'gasloc'"), ("decoupled-diloco/goodput", "gossamer plan goodput")],
-)
-def test_an_unknown_table_is_refused_with_what_to_do(name: str, hint: str) -> None:
-    with pytest.raises(ConfigError, match=hint):
-        find_tables(name)
+def test_an_unknown_table_is_refused_with_the_nearest() -> None:
+    with pytest.raises(ConfigError, match="did you mean 'gasloc'"):
+        find_tables("gaslok")
+
+
+def test_decoupled_diloco_has_its_tables_too(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With few of their cells."""
+    monkeypatch.setattr("gossamer.commands.reproduce.usable_cores", lambda: 1)
+    monkeypatch.setattr("gossamer.sim.goodput.CHIPS", (150e3,))
+    monkeypatch.setattr("gossamer.sim.goodput.LEARNERS", ())
+    monkeypatch.setattr("gossamer.sim.bandwidth.SETTINGS", SETTINGS[:1])
+    assert cli.run(["reproduce", "decoupled-diloco", "--json"]) == 0
+    goodput, uptime, bandwidth = json.loads(capsys.readouterr().out)["tables"]
+    assert goodput["rows"][1]["150k"].endswith("(88)") and "fitted" in uptime["remarks"][-1]
+    assert bandwidth["rows"][0]["50%"].endswith("(49)")

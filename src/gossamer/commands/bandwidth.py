@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from gossamer.commands.cells import JobsOption, beside, run_cells
+from gossamer.commands.cells import JobsOption, beside, print_findings, run_cells
 from gossamer.commands.options import JsonOption, print_json
 
 if TYPE_CHECKING:
-    from rich.table import Table
-
+    from gossamer.reproduce.findings import Findings
     from gossamer.sim.bandwidth import Setting, System
 
 
@@ -27,6 +27,15 @@ def plan_bandwidth(*, jobs: JobsOption = 2, json: JsonOption = False) -> None:
 
         gossamer plan bandwidth --json
     """
+    content = computed(jobs=jobs)
+    if json:
+        print_json(content)
+    else:
+        print_findings(findings(content))
+
+
+def computed(*, jobs: int) -> dict[str, Any]:
+    """Return all cells as JSON."""
     from gossamer.sim.bandwidth import (
         DATA_PARALLEL,
         FITTED,
@@ -42,26 +51,25 @@ def plan_bandwidth(*, jobs: JobsOption = 2, json: JsonOption = False) -> None:
     names = [(name, setting) for setting in reversed(SETTINGS) for name in systems]
     cells = [(systems[name], setting) for name, setting in names]
     found = run_cells(needed_gbit_per_s, cells, jobs=jobs, label="bandwidth")
-    content = _content(dict(zip(names, found, strict=True)), systems)
-    if json:
-        print_json(content)
-        return
-    from gossamer.report.tables import stdout_console
+    return _content(dict(zip(names, found, strict=True)), systems)
 
-    console = stdout_console()
-    for setting in SETTINGS:
-        console.print(_table(setting, content["cells"]))
+
+def findings(content: dict[str, Any]) -> list[Findings]:
+    """Return a table of `computed` cells for each setting."""
+    from gossamer.sim.bandwidth import FITTED, OF_EXPERIMENTS, SETTINGS
+
+    *tables, last = (_table(setting, content["cells"]) for setting in SETTINGS)
     worst, fitted = content["largest_deviation"], FITTED["bf16"]
-    console.print(
+    remarks = (
         f"Largest deviation from the paper: {worst['deviation']:+.1%}, {worst['system']} at "
         f"{worst['utilization']:.0%}, {worst['sites']} sites and steps of "
         f"{worst['step_time_s']:g} s. Left out is the last column of data parallel, where the "
-        f"paper's figures are up to twice what its others give.\n"
+        f"paper's figures are up to twice what its others give.",
         f"Not published, so fitted to the table: a fragment every {fitted.turn_steps} steps, "
         f"{fitted.fragments} in all, so H = {fitted.inner_steps}. The paper's experiments have "
         f"H = {OF_EXPERIMENTS['bf16'].inner_steps}, which needs what the last rows say.",
-        soft_wrap=True,
     )
+    return [*tables, replace(last, remarks=remarks)]
 
 
 def _content(
@@ -95,8 +103,8 @@ def _content(
     return {"schema_version": 1, "cells": rows, "largest_deviation": worst}
 
 
-def _table(setting: Setting, rows: list[dict[str, Any]]) -> Table:
-    from gossamer.report.tables import plain_table
+def _table(setting: Setting, rows: list[dict[str, Any]]) -> Findings:
+    from gossamer.reproduce.findings import Findings
 
     mine = [row for row in rows if (row["step_time_s"], row["sites"]) == setting]
     title = f"Gbit/s of each of {setting.sites} sites, steps of {setting.step_time_s:g} s (paper)"
@@ -105,5 +113,5 @@ def _table(setting: Setting, rows: list[dict[str, Any]]) -> Table:
     for row in mine:
         shown = beside(f"{row['gbit_per_s']:.3g}", row["published_gbit_per_s"])
         cells.setdefault(row["system"], []).append(shown)
-    lines = [[system, *shown] for system, shown in cells.items()]
-    return plain_table(title, ["utilisation", *shares], lines)
+    lines = tuple((system, *shown) for system, shown in cells.items())
+    return Findings(title, ("utilisation", *shares), lines)

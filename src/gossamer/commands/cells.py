@@ -10,12 +10,15 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from gossamer.commands.stopping import leave_signals_to_parent, signals_held_back
 from gossamer.errors import RunFailed
+
+if TYPE_CHECKING:
+    from gossamer.reproduce.findings import Findings, Value
 
 _JOBS_MAX = 64
 _QUOTA = Path("/sys/fs/cgroup/cpu.max")  # microseconds of computing in each period, of so many
@@ -119,3 +122,25 @@ def keep_to_quota() -> None:
 def beside(value: str, published: float | None) -> str:
     """Return a figure with the paper's in brackets, where there is one."""
     return value if published is None else f"{value} ({published:g})"
+
+
+def print_findings(found: Sequence[Findings]) -> None:
+    """Print tables of results, each with its remarks."""
+    from gossamer.report.tables import plain_table, stdout_console
+
+    console = stdout_console()
+    for findings in found:
+        columns = enumerate(zip(*findings.rows, strict=True))
+        texts = {i for i, column in columns if any(_is_word(value) for value in column)}
+        rows = [[_text(value) for value in row] for row in findings.rows]
+        console.print(plain_table(findings.title, findings.headings, rows, texts=texts))
+        for line in (*findings.remarks, ""):
+            console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+
+def _is_word(value: Value) -> bool:
+    return isinstance(value, str) and not value[:1].isdigit()
+
+
+def _text(value: Value) -> str:
+    return "-" if value is None else value if isinstance(value, str) else f"{value:g}"

@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.commands.cells import JobsOption, beside, run_cells
+from gossamer.commands.cells import JobsOption, beside, print_findings, run_cells
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.table import Table
-
+    from gossamer.reproduce.findings import Findings
     from gossamer.sim.goodput import Cell, Measured
 
 _MEASURES = ("goodput", "uptime")
+_STEP_TIME, _LEARNER_STEPS = "10s", 8000
 
 
 def plan_goodput(
@@ -36,11 +37,11 @@ def plan_goodput(
             "--learners", min=2, help="Number of learners that share the chips. Repeatable."
         ),
     ] = None,
-    step_time: Annotated[str, typer.Option(help="Time of an inner step.")] = "10s",
+    step_time: Annotated[str, typer.Option(help="Time of an inner step.")] = _STEP_TIME,
     learner_steps: Annotated[
         int,
         typer.Option(min=24, help="Number of simulated steps for each cell, over all learners."),
-    ] = 8000,
+    ] = _LEARNER_STEPS,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the failures.")] = 0,
     jobs: JobsOption = 2,
     json: JsonOption = False,
@@ -58,6 +59,26 @@ def plan_goodput(
 
         gossamer plan goodput --chips 1.2M --learners 8
     """
+    content = computed(
+        chips or (), learners or (), step_time=step_time, learner_steps=learner_steps, seed=seed,
+        jobs=jobs,
+    )  # fmt: skip
+    if json:
+        print_json(content)
+    else:
+        print_findings(findings(content))
+
+
+def computed(
+    chips: Sequence[str] = (),
+    learners: Sequence[int] = (),
+    *,
+    step_time: str = _STEP_TIME,
+    learner_steps: int = _LEARNER_STEPS,
+    seed: int = 0,
+    jobs: int,
+) -> dict[str, Any]:
+    """Return the cells as JSON, by default the paper's; see `plan_goodput`."""
     from gossamer.sim.goodput import CHIPS, LEARNERS, Cell, measure
 
     columns = [_count(text) for text in chips] if chips else list(CHIPS)
@@ -67,17 +88,13 @@ def plan_goodput(
         for number in sorted(set(columns), reverse=True)
     ]
     measured = run_cells(measure, cells, jobs=jobs, label="goodput")
-    content = _content(dict(zip(reversed(cells), reversed(measured), strict=True)))
-    if json:
-        print_json(content)
-        return
-    from gossamer.report.tables import stdout_console
+    return _content(dict(zip(reversed(cells), reversed(measured), strict=True)))
 
-    console = stdout_console()
-    for name in _MEASURES:
-        console.print(_table(name, content["cells"]))
-    for line in _remarks(content):
-        console.print(line, soft_wrap=True)
+
+def findings(content: dict[str, Any]) -> list[Findings]:
+    """Return the two tables of `computed` cells."""
+    goodput, uptime = (_table(name, content["cells"]) for name in _MEASURES)
+    return [goodput, replace(uptime, remarks=tuple(_remarks(content)))]
 
 
 def _count(text: str) -> float:
@@ -162,8 +179,8 @@ def _name(learners: int) -> str:
     return names.get(learners, f"Decoupled, {learners} learners")
 
 
-def _table(name: str, rows: list[dict[str, Any]]) -> Table:
-    from gossamer.report.tables import plain_table
+def _table(name: str, rows: list[dict[str, Any]]) -> Findings:
+    from gossamer.reproduce.findings import Findings
     from gossamer.units import format_count
 
     chips = dict.fromkeys(format_count(row["chips"]) for row in rows)
@@ -171,8 +188,8 @@ def _table(name: str, rows: list[dict[str, Any]]) -> Table:
     for row in rows:
         shown = beside(f"{row[f'{name}_percent']:.0f}", row[f"published_{name}_percent"])
         cells.setdefault(row["system"], []).append(shown)
-    lines = [[system, *shown] for system, shown in cells.items()]
-    return plain_table(f"{name} in percent (paper)", ["chips", *chips], lines)
+    lines = tuple((system, *shown) for system, shown in cells.items())
+    return Findings(f"{name} in percent (paper)", ("chips", *chips), lines)
 
 
 def _remarks(content: dict[str, Any]) -> list[str]:

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.commands import bandwidth, goodput
+from gossamer.commands.cells import print_findings, usable_cores
 from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
 
 if TYPE_CHECKING:
-    from rich.table import Table
-
-    from gossamer.reproduce.findings import Findings
+    from gossamer.reproduce.findings import PublishedTable
 
 RESULTS = Path("runs") / "reproduce.jsonl"
 
@@ -72,16 +73,21 @@ def reproduce(
     from gossamer.reproduce.catalogue import TABLES, find_tables
     from gossamer.reproduce.findings import Findings, Order
     from gossamer.reproduce.tuned import Results
+    from gossamer.sim.listener import StopFlag
 
+    planned = _planned_tables()
+    known = TABLES | planned
     if table is None:
-        rows = tuple((t.name, t.title, t.duration) for t in TABLES.values())
-        found = [Findings("What can be made again", ("table", "shows", "takes"), rows)]
+        rows = tuple((t.name, t.title, t.duration) for t in known.values())
+        found = [Findings("Published tables", ("table", "shows", "takes"), rows)]
     else:
-        tables = find_tables(table)
+        tables = find_tables(table, known)
         if show and not results.exists():
             print_note(f"--results: no file {str(results)!r}, so no finished runs are shown")
         found = []
-        with stopping_on_signals() as stop:
+        # Planned tables save nothing, so Ctrl-C ends them at once.
+        is_planned = tables[0].name in planned
+        with nullcontext(StopFlag()) if is_planned else stopping_on_signals() as stop:
             order = Order(
                 Results(results), recipe, changes or (), together, stop, Pace().show, show
             )
@@ -91,11 +97,30 @@ def reproduce(
                 found += one.make(order)
     if json:
         print_json({"schema_version": 1, "tables": [one.as_json() for one in found]})
-        return
-    from gossamer.report.tables import stdout_console
+    else:
+        print_findings(found)
 
-    for findings in found:
-        stdout_console().print(table_of(findings), "")
+
+def _planned_tables() -> dict[str, PublishedTable]:
+    """Return the tables of Decoupled DiLoCo, which `gossamer plan` computes too."""
+    from gossamer.reproduce.findings import PublishedTable
+
+    jobs = usable_cores()
+    tables = (
+        PublishedTable(
+            "decoupled-diloco/goodput",
+            "goodput and uptime under failing chips",
+            "two minutes",
+            lambda order: goodput.findings(goodput.computed(jobs=jobs)),
+        ),
+        PublishedTable(
+            "decoupled-diloco/bandwidth",
+            "bandwidth for a given utilisation",
+            "half a minute",
+            lambda order: bandwidth.findings(bandwidth.computed(jobs=jobs)),
+        ),
+    )
+    return {table.name: table for table in tables}
 
 
 class Pace:
@@ -115,19 +140,3 @@ class Pace:
             pace = (time.monotonic() - self._begun) / (num_done - self._before)
             left = f", about {format_duration(pace * (num_runs - num_done))} left"
         print_note(f"{num_done} of {num_runs} runs{left}: {newest}")
-
-
-def table_of(findings: Findings) -> Table:
-    """Return findings as people read them."""
-    from gossamer.report.tables import plain_table
-
-    columns = list(zip(*findings.rows, strict=True))
-    texts = {i for i, column in enumerate(columns) if any(isinstance(v, str) for v in column)}
-    rows = [[_text(value) for value in row] for row in findings.rows]
-    return plain_table(
-        findings.title, findings.headings, rows, texts=texts, remarks=findings.remarks
-    )
-
-
-def _text(value: Any) -> str:
-    return "-" if value is None else value if isinstance(value, str) else f"{value:g}"
