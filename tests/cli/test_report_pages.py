@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import random
+import re
 import sys
 import threading
 import urllib.error
 import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -78,6 +81,41 @@ def test_the_figures_have_the_numbers_of_the_run(crashed: Record) -> None:
         "round": [e["round"] for e in measured],
         "value": [e["consensus_l2"] for e in measured],
     }
+    assert columns["disagreement-js_distance"][label]["value"] == [
+        e["js_distance"] for e in measured
+    ]
+    evaluated = columns["loss-time"][f"eval_loss {label}"]
+    assert evaluated["loss"] == [e["eval_loss"] for e in measured]
+    assert evaluated["x"] == pytest.approx([e["time_s"] for e in measured])
+    assert columns["loss-tokens"][f"train_loss {label}"]["x"] == [
+        e["samples_total"] for e in rounds
+    ]
+    worked = lines_of("o", "activity")
+    for activity, key in ((TRAINING, "training_s"), (HIDDEN, "hidden_s"), (BLOCKED, "blocked_s")):
+        drawn = columns["timeline-0"][activity]["seconds"]
+        assert sorted(drawn) == pytest.approx(sorted(e[key] for e in worked if e[key]))
+    cells = columns["exchanges-0"]["exchanges"]
+    pairs = zip(cells["sender"], cells["receiver"], cells["rounds"], strict=True)
+    assert {(a, b): n for a, b, n in pairs} == Counter(
+        (e["worker"], peer) for e in worked for peer in e["sent_to"]
+    )
+    by_kind = {kind: v[0] for kind, v in columns["bytes"]["bytes"].items() if kind != "run"}
+    told = lines_of("o", "end")[0]["summary"]["bytes_by_kind"]
+    assert by_kind == {kind: num_bytes / 1e6 for kind, num_bytes in told.items()}
+    assert 1e6 * sum(by_kind.values()) == pytest.approx(rounds[-1]["bytes_sent_total"])
+
+
+def test_the_table_has_the_numbers_of_the_run(crashed: Record) -> None:
+    html = json.loads(Page("x", [crashed]).news())["results"]
+    last, measured = lines_of("o", "round")[-1], lines_of("o", "measure")[-1]
+    due = [
+        measured["eval_loss"], math.exp(measured["eval_loss"]), 100 * last["utilization"],
+        last["time_s"], last["bytes_sent_total"] / 3 / 1e6, measured["consensus_l2"],
+        measured["js_distance"], lines_of("o", "end")[0]["summary"]["failed_transfers"],
+        lines_of("o", "lost")[0]["time_s"], lines_of("o", "joined")[0]["time_s"],
+    ]  # fmt: skip
+    for shown, value in zip(re.findall(r"<(?:td|li)>([\d.]+)", html), due, strict=True):
+        assert shown == f"{value:.{len(shown.partition('.')[2])}f}"
 
 
 def test_the_timeline_tells_how_each_worker_spent_its_time(crashed: Record) -> None:
@@ -281,6 +319,7 @@ def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
         worker = {
             "role": "worker", "alive": True, "rounds_completed": rounds, "loss": 4.0 - rounds,
             "blocked_s": blocked_s, "bytes_sent": 10 * rounds, "utilization": 0.5,
+            "hidden_s": 2.0 * (rounds == 2), "sent_to": [7],
         }  # fmt: skip
         lost = {"age_s": 1.0, "kind": "lost", "fields": {"worker": 1, "cause": "crash"}}
         return {
@@ -294,8 +333,9 @@ def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
     run.hear(answer(1, 3.0), 110.0)
     record = run.hear(answer(2, 3.0), 120.0)
     assert [(p.time_s, p.value) for p in record.points("train_loss")] == [(10.0, 3.0), (20.0, 2.0)]
+    assert record.exchanges() == {(0, 7): 2, (1, 7): 2}
     first = [(s.activity, s.end_s - s.start_s) for s in record.spans() if s.worker == 0]
-    assert first == [(TRAINING, 7.0), (BLOCKED, 3.0), (TRAINING, 10.0)]
+    assert first == [(TRAINING, 7.0), (BLOCKED, 3.0), (HIDDEN, 2.0), (TRAINING, 8.0)]
     assert [e["time_s"] for e in record.of("lost")] == [19.0]
     shapes = [json.loads(Page("x", [record]).news())["shape"]]
     for now_s in (130.0, 170.0):  # the axis gets another unit after a minute

@@ -56,6 +56,20 @@ def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     assert "worker 2 is lost in round" in told and "nobody listens" in told
 
 
+def test_a_worker_in_a_long_round_is_not_shown_as_blocked(
+    cluster: Start, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = cluster(**{**RUN, "workers": 1, "deadline_s": 1.0})
+    run.start_all({0: [("training", 0)]})
+    run.workers[0].wait("held")
+    utilization, due_s = 0.0, time.monotonic() + PATIENCE_S
+    while utilization < 0.5:
+        assert time.monotonic() < due_s
+        time.sleep(0.1)
+        assert cli.run(["status", run.address, "--json"]) == 0
+        utilization = json.loads(capsys.readouterr().out)["workers"][0]["utilization"]
+
+
 def test_what_is_no_run_that_goes_on_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,7 @@ class ProcessProgress(Progress):
     at_boundary: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     starting: bool = False  # it has a state, and has done no step on it
+    trains_since_ns: int | None = None  # when the training that is under way began
     num_busy: int = 0  # works between steps so far
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with their last moment
 
@@ -74,20 +75,25 @@ class ProcessProgress(Progress):
     def elapsed_s(self) -> float:
         return 0.0 if self.began_s is None else time.monotonic() - self.began_s
 
+    def train_s(self) -> float:
+        """Return the time in which it has trained, with the training that is under way."""
+        since_ns = self.trains_since_ns
+        return (self.train_ns + (0 if since_ns is None else time.monotonic_ns() - since_ns)) / 1e9
+
     def blocked_s(self) -> float:
         """Return the time in which it did not train."""
-        return max(0.0, self.elapsed_s() - self.train_ns / 1e9)
+        return max(0.0, self.elapsed_s() - self.train_s())
 
     def utilization(self) -> float:
         """Training time over elapsed time."""
-        return min(1.0, self.train_ns / 1e9 / max(self.elapsed_s(), 1e-9))
+        return min(1.0, self.train_s() / max(self.elapsed_s(), 1e-9))
 
     def totals(self) -> dict[str, Any]:
         """Return the figures that add up since the process began."""
         return {
             "samples": self.samples,
             "time_s": self.elapsed_s(),
-            "train_time_s": self.train_ns / 1e9,
+            "train_time_s": self.train_s(),
             "blocked_time_s": self.blocked_s(),
             "bytes_sent": self.ledger.total(),
             "bytes_by_kind": self.ledger.by_kind(),
@@ -144,11 +150,12 @@ class ThreadTrainer:
 
     async def _timed(self, work: Callable[[], R]) -> R:
         """Run numerics beside the event loop, and count their time as training."""
-        started = time.monotonic_ns()
+        started = self._progress.trains_since_ns = time.monotonic_ns()
         try:
             return await self._beside(work)
         finally:
             self._progress.train_ns += time.monotonic_ns() - started
+            self._progress.trains_since_ns = None
 
     def _pacer(self) -> Callable[[], None]:
         """Return what the training thread calls after each step."""

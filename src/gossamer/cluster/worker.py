@@ -27,7 +27,7 @@ from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.dismissal import is_dismissed
 from gossamer.members.donor import Donor
-from gossamer.members.messages import Entry, Standing, Status
+from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
 from gossamer.members.worker import Worker
 from gossamer.training.memory import free_host_bytes
 
@@ -175,6 +175,8 @@ class WorkerProcess(Process, Worker):
                 utilization=progress.utilization(),
                 blocked_s=progress.blocked_s(),
                 bytes_sent=progress.ledger.total(),
+                hidden_s=progress.hidden_s(),
+                sent_to=progress.last_sent_to[:PEERS_SHOWN],
             )
             await self._send(standing)
 

@@ -38,7 +38,8 @@ def watch(
 ) -> None:
     """Show the figures of a run on a page that is updated while the run continues.
 
-    Only this machine can open the page. Ctrl-C closes the page, and does not stop the run.
+    Only this machine can open the page. Ctrl-C closes the page, and does not stop the run. With an
+    address the figures begin now and have no evaluations: the coordinator keeps no history.
 
     Examples:
 

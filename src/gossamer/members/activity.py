@@ -14,6 +14,7 @@ class Activity:
     Attributes:
         trainings, waits: those under way.
         sent_to: workers that it has sent something to in this round.
+        last_sent_to: the same for the round before.
     """
 
     def __init__(self) -> None:
@@ -21,6 +22,8 @@ class Activity:
         self._since_s: float | None = None  # None: it has passed no boundary
         self._hidden_s = self._training_s = self._blocked_s = 0.0
         self.sent_to: set[int] = set()
+        self.last_sent_to: tuple[int, ...] = ()
+        self._all_hidden_s = 0.0
 
     @contextmanager
     def during(self, kind: Literal["trainings", "waits"]) -> Iterator[None]:
@@ -44,16 +47,22 @@ class Activity:
         hides that part of the communication.
         """
         self._count()
+        self.last_sent_to = tuple(sorted(self.sent_to))
         times = {
             "hidden_s": self._hidden_s,
             "training_s": self._training_s,
             "blocked_s": self._blocked_s,
-            "sent_to": sorted(self.sent_to),
+            "sent_to": list(self.last_sent_to),
         }
         was_seen, self._since_s = self._since_s is not None, asyncio.get_running_loop().time()
         self._hidden_s = self._training_s = self._blocked_s = 0.0
         self.sent_to.clear()
         return times if was_seen else None
+
+    def hidden_s(self) -> float:
+        """Return the time, in all rounds until now, in which training has hidden communication."""
+        self._count()
+        return self._all_hidden_s
 
     def _count(self) -> None:
         if self._since_s is None:
@@ -64,5 +73,6 @@ class Activity:
             self._blocked_s += passed_s
         elif self.waits:
             self._hidden_s += passed_s
+            self._all_hidden_s += passed_s
         else:
             self._training_s += passed_s

@@ -17,9 +17,10 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from gossamer.members.log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
-PROTOCOL = 2  # raised with each release that changes a message
+PROTOCOL = 3  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
+PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
 LEAD_ROUNDS = 2  # reports lag: a change leaves the round alone that may just be starting
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
@@ -231,6 +232,8 @@ class Figures(Message):
     utilization: Annotated[float, Field(ge=0, le=1)] = 0.0
     blocked_s: Seconds = 0.0
     bytes_sent: Counter = 0
+    hidden_s: Seconds = 0.0  # of training, with communication behind it
+    sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
 
 
 class Standing(Figures):

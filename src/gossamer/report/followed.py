@@ -20,7 +20,7 @@ class FollowedRun:
         self._address = address
         self._events: list[dict[str, Any]] = []
         self._began_s: float | None = None
-        self._before: dict[int, tuple[float, float]] = {}  # worker: time, blocked until then
+        self._before: dict[int, tuple[float, Mapping[str, Any]]] = {}  # worker: time, its figures
         self._told_s = 0.0  # time of the newest event that is kept
 
     def hear(self, answer: Mapping[str, Any], now_s: float) -> Record:
@@ -71,12 +71,16 @@ class FollowedRun:
         """Keep how long each worker has trained and was blocked since the last answer."""
         for worker in workers:
             index = worker["worker"]
-            before_s, blocked_s = self._before.get(index, (time_s, worker["blocked_s"]))
-            self._before[index] = time_s, worker["blocked_s"]
+            before_s, before = self._before.get(index, (time_s, worker))
+            self._before[index] = time_s, worker
             if not worker["alive"] or time_s == before_s:
                 continue
-            blocked = min(max(0.0, worker["blocked_s"] - blocked_s), time_s - before_s)
+            left_s, times = time_s - before_s, {}
+            for key in ("blocked_s", "hidden_s"):
+                times[key] = min(max(0.0, worker[key] - before[key]), left_s)
+                left_s -= times[key]
+            is_new_round = worker["rounds_completed"] > before["rounds_completed"]
             self._events.append({
-                "kind": "activity", "worker": index, "time_s": time_s, "hidden_s": 0.0,
-                "training_s": time_s - before_s - blocked, "blocked_s": blocked, "sent_to": [],
+                "kind": "activity", "worker": index, "time_s": time_s, "training_s": left_s,
+                **times, "sent_to": worker["sent_to"] if is_new_round else [],
             })  # fmt: skip
