@@ -8,7 +8,8 @@ GossamerError
 ├── EncodingError                 values that a codec cannot hold, or a payload that is not its own
 ├── CommError                     a peer or a link failed; the method decides how to continue
 │   ├── LinkFailed                a transfer was lost on the way
-│   │   └── PayloadCorrupt        it arrived, but damaged or non-finite
+│   │   └── PayloadCorrupt        it arrived, but damaged
+│   │       └── PayloadNotFinite  it holds NaN or infinity
 │   ├── PeerLost                  the process at the other end is gone
 │   ├── TimedOut                  nothing came within the deadline
 │   ├── CollectiveFailed          an all-or-nothing collective did not complete
@@ -76,6 +77,10 @@ class LinkFailed(CommError):
 
 class PayloadCorrupt(LinkFailed):
     """A payload arrived damaged, or holding NaN or infinity, and was refused."""
+
+
+class PayloadNotFinite(PayloadCorrupt):
+    """A payload holds NaN or infinity, for which its sender is to blame."""
 
 
 class PeerLost(CommError):

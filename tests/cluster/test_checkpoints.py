@@ -178,6 +178,9 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
     flip(tmp_path / "merge-000000005/fragment-3-3.safetensors", 100)
     loaded = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2))
     assert torch.equal(loaded.point, points[-2])
+    for _ in range(8):  # the damage heals, although that fragment is not merged again
+        checkpoints.save(state, method.syncer_parts(state, replica.layout))
+    assert len(SyncerCheckpoints(tmp_path).numbers()) == 2
     loaded.point = torch.zeros(len(state.point) + 1)
     with pytest.raises(CheckpointError, match="of another model"):
         SyncerCheckpoints(tmp_path).load(loaded)

@@ -18,6 +18,7 @@ from gossamer.members.context import WorkerContext
 from gossamer.methods import DiLoCo
 from gossamer.sim.simulate import simulate
 from gossamer.testing import run_workers
+from gossamer.testing.damage import DAMAGES, damaging
 from gossamer.training.problems import TinyMLP
 
 RESULTS, VOTES = 1, 2  # phases of an all-reduce
@@ -104,6 +105,29 @@ def test_a_worker_whose_vector_has_another_length_is_named_and_left_out() -> Non
     outcome = run_workers(3, work)
     assert list(outcome.results) == [1, 2]
     assert "between worker 0 and the others have a wrong shape" in outcome.lost[0]["reason"]
+
+
+def test_two_workers_that_complain_only_of_each_other_both_leave() -> None:
+    """Nobody can tell which is right, and the faulty one must not outlast all others."""
+
+    async def work(ctx: Context, round_: Round) -> None:
+        await all_reduce_until_complete(ctx, round_, "x", torch.ones(31 if ctx.worker else 32))
+
+    assert list(run_workers(4, work).results) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("attempts", "left"),
+    [({0: range(99), 1: range(99)}, [2, 3]), ({1: range(3), 2: range(3, 4)}, [0, 1, 2, 3])],
+    ids=["two for good", "each for a while"],
+)
+def test_each_faulty_sender_answers_for_its_own_messages(
+    monkeypatch: pytest.MonkeyPatch, attempts: dict[int, range], left: list[int]
+) -> None:
+    for worker, spoilt in attempts.items():
+        faulty = damaging(worker, DAMAGES["a column"], lambda tag, own=spoilt: tag.attempt in own)
+        monkeypatch.setattr(WorkerContext, "dispatch", faulty)
+    assert sorted(run_workers(4, average).results) == left
 
 
 def test_a_vote_that_differs_between_receivers_leaves_no_replica_behind(

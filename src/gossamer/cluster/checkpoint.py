@@ -257,11 +257,13 @@ class Checkpoints:
         """Write the parts that have changed, link the others, and return the checksums of these.
 
         They are linked to the checkpoint that is about to be removed. So those that are kept share
-        no file, and a damaged file spoils only one of them.
+        no file, and a damaged file spoils only one of them. One part after the other is
+        written again in any case, so that damage does not last.
         """
         oldest, linked = number - self.kept, {}
-        for name, tensors in parts.items():
-            if name in self._written.get(oldest, ()):
+        for index, (name, tensors) in enumerate(parts.items()):
+            is_renewed = index == number // self.kept % len(parts)
+            if name in self._written.get(oldest, ()) and not is_renewed:
                 with suppress(OSError):  # the file system has no hard links
                     (folder / name).hardlink_to(self._folder(oldest) / name)
                     linked[name] = self._written[oldest][name]

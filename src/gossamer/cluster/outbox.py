@@ -26,7 +26,7 @@ from gossamer.cluster.wire import (
     parse_reply,
     raw_bytes,
 )
-from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost
+from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
 
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"
@@ -445,7 +445,9 @@ class Sending:
 
 def error_of(reason: Reason, message: str) -> CommError:
     """The error that a refusal is for both ends."""
-    if reason in (Reason.CHECKSUM, Reason.NOT_FINITE):
+    if reason is Reason.NOT_FINITE:
+        return PayloadNotFinite(message)
+    if reason is Reason.CHECKSUM:
         return PayloadCorrupt(message)
     return Refused(reason, message)
 

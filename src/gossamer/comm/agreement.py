@@ -98,7 +98,8 @@ def _check_complaints(
 ) -> None:
     """Raise `WorkerFaulty` if votes tell of invalid messages.
 
-    It names the worker that most complaints are about or from, as a receiver may be at fault too.
+    It names the workers that most others complain of. If there are none, it names those that most
+    complaints are about or from, as a receiver may be at fault too.
     """
     complaints = [
         (voter, sender)
@@ -109,12 +110,15 @@ def _check_complaints(
     if not complaints:
         return
     made, got = (Counter(ends) for ends in zip(*complaints, strict=True))
-    faulty = max(workers, key=lambda worker: (made[worker] + got[worker], got[worker], worker))
+    blame = {worker: (made[worker] + got[worker], got[worker]) for worker in workers}
+    faulty = tuple(worker for worker in workers if 2 * got[worker] > len(workers) - 1)
+    faulty = faulty or tuple(worker for worker in workers if blame[worker] == max(blame.values()))
+    names = ", ".join(f"worker {worker}" for worker in faulty)
     raise WorkerFaulty(
-        f"{what}: messages between worker {faulty} and the others have a wrong shape, type or "
+        f"{what}: messages between {names} and the others have a wrong shape, type or "
         f"round, or values that are not finite. Check that it runs the same code as they do, and "
         f"look for faulty memory there",
-        (faulty,),
+        faulty,
     )
 
 
@@ -127,7 +131,8 @@ class Disputes:
     """
 
     def __init__(self) -> None:
-        self._counts: Counter[int] = Counter()  # by epoch, as a faulty worker may have left since
+        # By epoch, as a faulty worker may have left since, and by the senders that are blamed.
+        self._counts: Counter[tuple[int, tuple[int, ...]]] = Counter()
         self.may_be_behind = False
 
     async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
@@ -138,12 +143,13 @@ class Disputes:
         """
         if not isinstance(error, WorkerFaulty):
             return
-        differ, epoch = isinstance(error, ResultsDiffer), round_.members.epoch
+        differ = isinstance(error, ResultsDiffer)
+        dispute = round_.members.epoch, () if differ else error.workers
         ctx.record("differing_results" if differ else "invalid_messages", 1.0)
-        self._counts[epoch] += 1
-        if self._counts[epoch] >= DISPUTES_MAX * (1 if ctx.worker in error.workers else 2):
+        self._counts[dispute] += 1
+        if self._counts[dispute] >= DISPUTES_MAX * (1 if ctx.worker in error.workers else 2):
             raise error
-        if self._counts[epoch] == DISPUTES_MAX and not differ:
+        if self._counts[dispute] == DISPUTES_MAX and not differ:
             with suppress(CommError):  # nothing is sent: the wait ends when that worker is gone
                 await ctx.recv(error.workers[0], round_.tag("farewell"))
             self.may_be_behind = True

@@ -41,6 +41,7 @@ from gossamer.errors import (
     CommError,
     OutOfSync,
     PayloadCorrupt,
+    PayloadNotFinite,
     TimedOut,
 )
 
@@ -384,9 +385,11 @@ async def _receive_all(
                 if together:
                     raise
                 missed.gone_on = error
+            # Contributions only: a mean may overflow without any fault of its owner.
+            is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
             if isinstance(error, TimedOut):
                 missed.late.add(peer)
-            elif payload is not None or isinstance(error, OutOfSync):  # no link does that
+            elif payload is not None or is_nan or isinstance(error, OutOfSync):  # no link does that
                 missed.invalid.add(peer)
             # A faulty peer shall hear me, or it would report me as lost to all.
             if transfers is not None and not isinstance(error, PayloadCorrupt | OutOfSync):

@@ -91,7 +91,8 @@ class DiLoCo(Method):
 
     @property
     def rounded_for_joiners(self) -> dict[str, Writing]:
-        return (_ROUNDED if self.compresses else {}) | super().rounded_for_joiners
+        rounds = self.compresses and type(self).run is DiLoCo.run  # another loop would not
+        return (_ROUNDED if rounds else {}) | super().rounded_for_joiners
 
     def init(self, replica: Replica) -> DiLoCoState:
         start = replica.parameters

@@ -19,7 +19,7 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.mailbox import Mailbox, Parcel
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
-from gossamer.errors import CommError, DataRace, LinkFailed, PayloadCorrupt, PeerLost
+from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network import Flow, SimNetwork
 
@@ -243,4 +243,4 @@ def _damage(message: SimMessage) -> CommError | None:
     """Return why the values of a message must not be used; None where they may."""
     if not message.flow.traffic.is_checked or message.payload is None or is_finite(message.payload):
         return None
-    return PayloadCorrupt(f"worker {message.key[0]} sent values that are not finite")
+    return PayloadNotFinite(f"worker {message.key[0]} sent values that are not finite")

@@ -26,17 +26,22 @@ DAMAGES: dict[str, Damage] = {
 
 
 def damaging(
-    worker: int, damage: Damage, concerns: Callable[[Tag], bool] = lambda tag: True
+    worker: int,
+    damage: Damage,
+    concerns: Callable[[Tag], bool] = lambda tag: True,
+    *,
+    unchecked: bool = True,
 ) -> Dispatch:
     """Return a `WorkerContext.dispatch` that damages what one worker sends.
 
-    It says of each damaged payload that nobody need check it.
+    With `unchecked` it says of each damaged payload that nobody need check it.
     """
     dispatch = WorkerContext.dispatch
 
     def damaged(ctx: WorkerContext, message: Outgoing) -> Transfer:
         if ctx.worker == worker and concerns(message.tag):
-            message = replace(message, payload=damage(message.payload), traffic=CONTROL)
+            traffic = CONTROL if unchecked else message.traffic
+            message = replace(message, payload=damage(message.payload), traffic=traffic)
         return dispatch(ctx, message)
 
     return damaged
@@ -62,7 +67,7 @@ def faulty_from(worker: int, fault: str, round_index: int) -> Dispatch:
         return tag.round_index >= round_index
 
     if fault in DAMAGES:
-        return damaging(worker, DAMAGES[fault], concerns)
+        return damaging(worker, DAMAGES[fault], concerns, unchecked=False)
     return ahead(worker, 5, concerns)
 
 
