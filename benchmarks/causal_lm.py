@@ -1,10 +1,10 @@
-"""A Llama of Hugging Face from one recipe, simulated and between processes of which one is killed.
+"""A Llama of Hugging Face from one recipe, simulated and between processes, with a killed worker.
 
     python benchmarks/causal_lm.py --seeds 3 --out causal_lm.jsonl
 
-DiLoCo, 4 workers, 2.6M parameters, the shipped tokenizer and text. Worker 1 of the launched run
-gets `kill -9` in its fourth round and comes back by itself. Prints the held-out loss of each run,
-and what the model of the last one writes in transformers.
+DiLoCo, 4 workers, 2.6M parameters, the shipped tokenizer and text. Worker 1 is killed in its fourth
+round and comes back, in the simulator and by `kill -9`. Undisturbed simulations give the spread
+over seeds. Prints the held-out loss of each run, and what the last model writes in transformers.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ model = "config.json"
 
 [train]
 workers = 4
-rounds = 12
+rounds = 30
 batch_size = 4
 sequence_length = 64
 learning_rate = 2e-3
@@ -48,20 +48,26 @@ name = "diloco"
 inner_steps = 20
 
 [measure]
-every = 4
+every = 15
 samples = 1
 
 [run]
 threads = 1
 """
 
+WAYS = {
+    "undisturbed": ["train"],
+    "simulated": ["train", "--set", 'faults.crashes=[{worker=1, start="10s", return_after="5s"}]'],
+    "processes": ["launch"],
+}
 
-def run(folder: Path, command: str, seed: int) -> RunFolder:
-    """Train, and kill worker 1 once where it is a process."""
-    out = folder / f"{command}-{seed}"
-    arguments = [command, str(folder / "r.toml"), "--out", str(out), "--set", f"seed={seed}"]
+
+def run(folder: Path, way: str, seed: int) -> RunFolder:
+    """Train in one of the `WAYS`."""
+    out = folder / f"{way}-{seed}"
+    arguments = [*WAYS[way], str(folder / "r.toml"), "--out", str(out), "--set", f"seed={seed}"]
     with subprocess.Popen([sys.executable, "-m", "gossamer", *arguments]) as process:
-        if command == "launch":
+        if way == "processes":
             kill_worker(RunFolder(out), process)
     if process.returncode:
         raise SystemExit(process.returncode)
@@ -88,7 +94,7 @@ def write(model: Path, prompt: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", type=int, default=3, help="of the undisturbed runs")
     parser.add_argument("--out", type=Path, default=Path("causal_lm.jsonl"))
     arguments = parser.parse_args()
     rows = []
@@ -96,24 +102,22 @@ def main() -> None:
         folder = Path(name)
         (folder / "config.json").write_text(json.dumps(CONFIG))
         (folder / "r.toml").write_text(RECIPE)
-        for seed in range(arguments.seeds):
-            for command in ("train", "launch"):
-                finished = run(folder, command, seed)
-                summary = finished.summary()
-                row = {key: summary[key] for key in ("eval_loss", "eval_bits_per_byte", "time_s")}
-                died, joined = finished.events("died"), finished.events("joined")
-                back = [
-                    e["round"] for e in joined if e["worker"] == 1 and e.get("start") == "donor"
-                ]
-                rows.append({"seed": seed, "command": command, **row, "back_in_round": back})
-                assert len(died) == (command == "launch")
-                arguments.out.write_text("".join(json.dumps(row) + "\n" for row in rows))
-                print(rows[-1], flush=True)
+        plan = [("undisturbed", seed) for seed in range(arguments.seeds)]
+        for way, seed in [*plan, ("simulated", 0), ("processes", 0)]:
+            finished = run(folder, way, seed)
+            summary = finished.summary()
+            row = {key: summary[key] for key in ("eval_loss", "eval_bits_per_byte", "time_s")}
+            joined = [e for e in finished.events("joined") if e.get("donor") is not None]
+            back = sorted({e["round"] for e in joined})
+            rows.append({"seed": seed, "way": way, **row, "back_in_round": back})
+            arguments.out.write_text("".join(json.dumps(row) + "\n" for row in rows))
+            print(rows[-1], flush=True)
+            assert len(back) == (way != "undisturbed")
         print(write(finished.path / "model", "ROMEO.\n"))
-    for command in ("train", "launch"):
-        losses = [row["eval_loss"] for row in rows if row["command"] == command]
-        spread = f"{min(losses):.4f} to {max(losses):.4f}"
-        print(f"{command:7s} {statistics.mean(losses):.4f} ({spread})")
+    losses = [row["eval_loss"] for row in rows[: arguments.seeds]]
+    print(f"undisturbed: {statistics.mean(losses):.4f} ({min(losses):.4f} to {max(losses):.4f})")
+    for row in rows[arguments.seeds :]:
+        print(f"{row['way']}: {row['eval_loss'] - losses[0]:+.4f} against the same seed")
 
 
 if __name__ == "__main__":

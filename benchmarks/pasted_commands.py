@@ -4,7 +4,7 @@
     python benchmarks/pasted_commands.py --out /tmp/pasted --only laptop
 
 It builds the wheel, installs it in a new virtual environment outside the clone, and works in new
-folders there. Commands that take longer than a minute are stopped by Ctrl-C, as somebody who is
+folders there. Commands that take longer than `--at-most` are stopped by Ctrl-C, as somebody who is
 only curious would. What is printed somewhere and not pasted is listed at the end.
 """
 
@@ -32,6 +32,11 @@ ADDRESSES = (
 )  # of the documentation, in a network of their own
 CLONE_NEWNET = 0x40000000
 AT_MOST_S = 60.0
+DOWNLOAD = """
+from transformers import AutoModelForCausalLM, AutoTokenizer
+for kind in (AutoModelForCausalLM, AutoTokenizer):
+    kind.from_pretrained("distilbert/distilgpt2")
+"""
 GOOD = (0, 130, -signal.SIGINT)  # done, or stopped by Ctrl-C
 
 # A line each. "&": in the background until the scene ends. "$ ": for the shell. "5s ": stop then.
@@ -128,6 +133,8 @@ SCENES = {
         recipes cluster
         doctor
         doctor --json
+        --version
+        $ HOME=$PWD gossamer --install-completion && ls -a
         reproduce
         topology ring --workers 8
         topology ring --workers 32
@@ -137,7 +144,7 @@ SCENES = {
         topology edges --workers 2 --edges graph.txt --weights laplacian --alpha 0.25
     """,
     "demo": """
-        400s demo
+        900s demo
         report runs/demo-1
         report runs/demo-1 --pdf demo.pdf
         sample runs/demo-1/diloco
@@ -153,15 +160,16 @@ SCENES = {
         10s train digits --set train.workers=4 --set method.inner_steps=50 --out runs/small
         train --resume runs/small
         train --resume runs/small --set train.rounds=40
-        train digits --out runs/digits
+        200s train digits --out runs/digits
         train --resume runs/digits --set train.rounds=20
-        train digits --set method.name=gasloc --out runs/gasloc
-        train digits --set method.name=diloco --out runs/diloco
+        200s train digits --set method.name=gasloc --out runs/gasloc
+        200s train digits --set method.name=diloco --out runs/diloco
         report runs/diloco runs/gasloc --out both.html
         report runs/diloco runs/gasloc --pdf figure.pdf
         $ for copy in diloco-1 diloco-2 my; do cp -r runs/diloco runs/$copy; done
         report runs/diloco-1 runs/diloco-2 --out both.html
         report runs/my --out my.html
+        report runs/my --trace my.json
         10s watch runs/my
         10s watch runs/my --port 8000
         10s watch runs/diloco-1
@@ -181,13 +189,16 @@ SCENES = {
         certs --out certs-1 --workers 8
         certs --out certs-2 --workers 8 --syncers 1
         certs --out certs --workers 8
+        certs --out certs --workers 8 --extend
         $ rm -r certs
         certs --out certs --workers 8 --syncers 1
         train digits
         train digits --set run.track=wandb
+        train digits --set run.track=tensorboard+trackio
         train shakespeare
         launch cluster
-        plan time demo --set network.bandwidth=1Gbit/s --method diloco
+        init
+        train text
     """,
     "compare": """
         compare digits --method diloco --method GlobalM1 --seeds 5
@@ -302,6 +313,7 @@ $DOCS/how-to/language-models.md > my.toml
         plan bandwidth --json
     """,
     "reproduce": """
+        reproduce decoupled-diloco
         reproduce gasloc/graphs
         reproduce local-mixvr/rounds
         reproduce factored-gossip/utilisation
@@ -324,10 +336,12 @@ class Shell:
     Args:
         folder: to work in.
         environment: with the program in its PATH.
+        at_most_s: after which a command gets Ctrl-C, unless its line gives a time.
     """
 
     folder: Path
     environment: dict[str, str]
+    at_most_s: float
 
     def __post_init__(self) -> None:
         self.ended: list[tuple[int, float, str]] = []  # exit status, seconds, command
@@ -335,7 +349,7 @@ class Shell:
 
     def paste(self, line: str) -> None:
         """Do what a line of a scene says."""
-        at_most_s, (first, _, rest) = AT_MOST_S, line.partition(" ")
+        at_most_s, (first, _, rest) = self.at_most_s, line.partition(" ")
         if first[:-1].isdigit() and first.endswith("s"):
             at_most_s, line = float(first[:-1]), rest
         words = line.removeprefix("$ ") if line.startswith("$ ") else f"exec gossamer {line}"
@@ -391,7 +405,9 @@ def installed(folder: Path) -> dict[str, str]:
         ):
             subprocess.run(command, check=True)
         (wheel,) = folder.glob("gossamer-*.whl")
-        subprocess.run([*pip, f"{wheel}[cluster,plot,tune,ray,hf,wandb]"], check=True)
+        subprocess.run(
+            [*pip, f"{wheel}[cluster,plot,tune,ray,hf,wandb,tensorboard,trackio]"], check=True
+        )
     kept = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     return {
         **kept,
@@ -414,15 +430,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--out", type=Path, required=True, help="folder for all of it")
     parser.add_argument("--only", action="append", choices=SCENES, help="a scene; again for more")
+    parser.add_argument("--at-most", type=float, default=AT_MOST_S, help="seconds for a command")
     given = parser.parse_args()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # what is begun by `&` ignores it
     given.out.mkdir(parents=True, exist_ok=True)
     environment = installed(given.out)
+    if "pretrained" in (given.only or SCENES):  # the scenes have no network
+        subprocess.run(["python", "-c", DOWNLOAD], env=environment, check=True)
+    environment |= {"HF_HUB_OFFLINE": "1", "WANDB_MODE": "offline"}
     own_network()
     ended = []
     for name in given.only or SCENES:
         print(f"\n=== {name}", flush=True)
-        shell = Shell(given.out / name, environment)
+        shell = Shell(given.out / name, environment, given.at_most)
         shutil.rmtree(shell.folder, ignore_errors=True)
         shell.folder.mkdir()
         lines = [line.strip() for line in SCENES[name].split("\n") if line.strip()]

@@ -3,7 +3,7 @@
     python benchmarks/training_loops.py run --out benchmarks/results/training_loops.jsonl
     python benchmarks/training_loops.py show benchmarks/results/training_loops.jsonl
 
-The plain loop runs undisturbed with three seeds too, for the spread. A run takes about a minute.
+The plain loop runs undisturbed with three seeds too, for the spread. A run takes three minutes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-ROUNDS, INNER_STEPS = 12, 20
+ROUNDS, INNER_STEPS = 30, 20  # a killed worker misses about four rounds
 WAYS = ("loop", "trainer", "accelerate", "fabric")
 SEEDS = (0, 1, 2)
 KILLED_AFTER = 2  # rounds
@@ -29,6 +29,7 @@ PATIENCE_S = 900.0
 SEEDED = """
 import runpy, sys, torch
 from pathlib import Path
+torch.set_num_threads(1)  # two workers share the machine
 torch.manual_seed(int(sys.argv[1]))
 sys.argv = sys.argv[2:]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))

@@ -6,6 +6,7 @@ import re
 import shlex
 import tomllib
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,12 +17,16 @@ from test_documented_commands import ROOT, understand
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAMS = {  # by page, what its program prints
     "README.md": r"torch\.Size\(\[4, ",
+    "docs/how-to/compare.md": r"eval_loss[\s\S]*Name: train_loss",
     "docs/how-to/images.md": r"^(0\.9|1\.0)",
     "docs/how-to/write-a-method.md": r"^0\.[6-9]",
     "docs/how-to/write-a-task.md": r"^accuracy 0\.[89].*\nJS distance 0\.[01]",
     "docs/tutorial/4-own-model.md": r"^loss 0\.0",
 }
-SECTIONS = ("docs/how-to/images.md", "docs/how-to/fault-plans.md")
+SECTIONS = [
+    f"docs/how-to/{name}.md"
+    for name in ("images", "fault-plans", "scavenging", "cluster", "language-models")
+]
 TUTORIAL = sorted((ROOT / "docs" / "tutorial").glob("*.md"))
 CARRIED_OUT = {"init", "train", "compare", "sample", "report", "certs"}
 SHORTER = ("--set", "train.rounds=2", "--set", "method.inner_steps=2")
@@ -34,7 +39,10 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PROGRAMS)
-def test_a_written_program_runs(page: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_written_program_runs(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
     (program,) = blocks(page, "python")
     code = compile(program, page, "exec", dont_inherit=True)  # without this file's __future__
     exec(code, {"__name__": "program"})
@@ -47,6 +55,31 @@ def test_a_written_program_runs(page: str, capsys: pytest.CaptureFixture[str]) -
 def test_a_written_section_is_understood(page: str, section: str) -> None:
     """`build_recipe` raises where it is not."""
     build_recipe({"method": {"name": "local_sgd"}, **tomllib.loads(section)}, base=ROOT)
+
+
+def test_the_written_plan_has_the_written_answer(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    page = "docs/how-to/plan.md"
+    (tmp_path / "plan.toml").write_text(blocks(page, "toml")[0])
+    assert run(["plan", "--file", str(tmp_path / "plan.toml"), "--method", "GlobalM1"]) == 0
+    answer = capsys.readouterr().out.splitlines()[0]
+    assert answer.startswith("Recommended") and answer in (ROOT / page).read_text("utf-8")
+
+
+def test_the_trained_llama_is_loaded_as_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    Path("text.txt").write_text(README * 8)
+    assert run(
+        ["train", "llama", "--out", "runs/llama", "--set", "task.data=text.txt", *SHORTER]
+    ) in (0, RUN_FAILED)
+    (program,) = blocks("docs/how-to/language-models.md", "python")
+    names: dict[str, Any] = {}
+    exec(program, names)
+    assert names["model"].config.vocab_size == len(names["tokenizer"])
 
 
 def test_the_tutorial_can_be_followed(
