@@ -63,24 +63,25 @@ def run_one(way: str, seed: int, *, is_killed: bool) -> dict[str, object]:
     with tempfile.TemporaryDirectory() as name:
         folder, began_s = Path(name), time.monotonic()
         coordinator, address = start_coordinator(folder)
-        workers = [start_worker(way, 10 * seed + i, address, folder / "out") for i in range(2)]
+        workers = [start_worker(way, seed, address, folder / "out") for _ in range(2)]
         if is_killed:
             while not (folder / f"out/worker-000/round-{KILLED_AFTER:06d}").exists():
                 assert workers[0].poll() is None and time.monotonic() - began_s < PATIENCE_S
                 time.sleep(0.1)
             workers[1].kill()
             workers[1].wait()
-            workers[1] = start_worker(way, 10 * seed + 2, address, folder / "out")
+            workers[1] = start_worker(way, seed, address, folder / "out")
         told = [worker.communicate(timeout=PATIENCE_S)[0] for worker in workers]
         assert [worker.returncode for worker in workers] == [0, 0]
         coordinator.wait(PATIENCE_S)
         losses = [float(re.findall(r"held-out loss (\S+)", text)[-1]) for text in told]
         write = [sys.executable, str(ROOT / "examples/llama_write.py"), str(folder / "out"), "ROM"]
         text = subprocess.run(write, capture_output=True, text=True, check=True).stdout
+        ends = [json.loads(f.read_text()) for f in sorted(folder.glob("out/*/summary.json"))]
         took_s = round(time.monotonic() - began_s, 1)
     return {
         "way": way, "seed": seed, "killed": is_killed, "losses": losses, "text": text,
-        "took_s": took_s,
+        "took_s": took_s, "digests": [end["digest"] for end in ends],
     }  # fmt: skip
 
 

@@ -28,7 +28,8 @@ def main(address: str, folder: str) -> None:
     model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     with run:
-        torch.manual_seed(run.steps_completed)  # one that returns shuffles its data anew
+        # One that returns shuffles its data anew.
+        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in loader:
                 with accelerator.accumulate(model):

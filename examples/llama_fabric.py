@@ -27,7 +27,8 @@ def main(address: str, folder: str) -> None:
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     with run:
-        torch.manual_seed(run.steps_completed)  # one that returns shuffles its data anew
+        # One that returns shuffles its data anew.
+        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in fabric.setup_dataloaders(loader):
                 loss = model(**batch).loss

@@ -39,7 +39,8 @@ def main(address: str, folder: str) -> None:
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     loader = DataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
     with run:
-        torch.manual_seed(run.steps_completed)  # one that returns shuffles its data anew
+        # One that returns shuffles its data anew.
+        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in loader:
                 loss = model(**batch).loss
