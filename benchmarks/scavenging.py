@@ -116,8 +116,7 @@ def simulated() -> dict[str, Any]:
 
 def real() -> dict[str, Any]:
     """Let five join and three leave among processes on this machine."""
-    tests = Path(__file__).parents[1] / "tests"
-    sys.path[:0] = [str(tests), str(tests / "cluster")]
+    sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
     from processes import Cluster, forge_in
     from scavenging_runs import RUN, come_and_go
 

@@ -459,7 +459,7 @@ def test_our_llama_needs_no_transformers(
 
 def test_the_recipes_of_the_how_to_are_understood(tmp_path: Path) -> None:
     page = Path(__file__).parents[2] / "docs" / "how-to" / "language-models.md"
-    section, whole = re.findall(r"```toml\n(.*?)```", page.read_text(), flags=re.DOTALL)
+    section, whole, _ = re.findall(r"```toml\n(.*?)```", page.read_text(), flags=re.DOTALL)
     for text in (section + '\n[method]\nname = "diloco"\n', whole):
         (tmp_path / "r.toml").write_text(text)
         assert load_recipe(tmp_path / "r.toml").task.name == "causal_lm"
