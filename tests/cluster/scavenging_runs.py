@@ -20,6 +20,7 @@ RUN: dict[str, Any] = {
     "rounds": 100_000,  # it is stopped
     "step_time_s": 0.25,
     "deadline_s": 30.0,
+    "keepalive_s": 20.0,  # longer than the newcomer stands still, or it waits for another donor
     "checkpoint_every": 0,
 }
 
@@ -31,8 +32,8 @@ def newest(process: Process, kind: str) -> Event:
 
 def goes_on(processes: Iterable[Process], rounds: int = 2) -> None:
     """Each passes so many more boundaries than it has."""
-    for process in processes:
-        process.wait("boundary", round=newest(process, "boundary")["round"] + rounds)
+    for process, done in [(it, newest(it, "boundary")["round"]) for it in processes]:
+        process.wait("boundary", round=done + rounds)
 
 
 def has_merged(syncer: Process, learner: int, after: int) -> None:
