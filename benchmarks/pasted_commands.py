@@ -157,7 +157,9 @@ SCENES = {
         plan time demo --set network.bandwidth=1Gbit/s --method diloco
     """,
     "train": """
-        10s train digits --set train.workers=4 --set method.inner_steps=50 --out runs/small
+        $ until grep -qs train_loss runs/small/metrics.jsonl; do sleep 0.1; done; \
+pkill -INT -f 'out runs/smal[l]' &
+        train digits --set train.workers=4 --set method.inner_steps=50 --out runs/small
         train --resume runs/small
         train --resume runs/small --set train.rounds=40
         200s train digits --out runs/digits

@@ -44,7 +44,7 @@ from gossamer.commands import (
     train,
     watch,
 )
-from gossamer.commands.cells import keep_to_quota
+from gossamer.commands.cells import share_cores
 from gossamer.commands.help import (
     CommandWithExamples,
     CommandWithProgram,
@@ -138,7 +138,7 @@ def gossamer(version: VersionOption = False) -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     """The entry point: run a command and exit with its code."""
     _mend_streams()
-    keep_to_quota()
+    share_cores()
     code = run(arguments)
     gc.freeze()  # else the last collection looks at all objects of PyTorch, for most of a second
     # It still takes a moment to end. Ctrl-C then shall not print a traceback or change the code.

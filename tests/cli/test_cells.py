@@ -97,10 +97,12 @@ def test_a_container_has_the_cores_of_its_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
     monkeypatch.setattr(cells, "_QUOTA", tmp_path / "cpu.max")
     for quota, cores in (("max 100000", 8), ("250000 100000", 2), ("50000 100000", 1)):
         (tmp_path / "cpu.max").write_text(quota)
         assert cells.usable_cores() == cores
-        cells.keep_to_quota()
+        cells.share_cores()
         assert os.environ.pop("OMP_NUM_THREADS", "8") == str(cores)
+        assert os.environ.pop("OMP_WAIT_POLICY") == "PASSIVE"

@@ -110,11 +110,13 @@ def _visible_cores() -> int:
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-def keep_to_quota() -> None:
-    """Let torch have no more threads than a container has cores. Call this before its import.
+def share_cores() -> None:
+    """Keep torch's threads from delaying each other. Call this before its import.
 
-    It has one for each core that it sees, and those without a core of their own delay the others.
+    It has one for each core that it sees, also in a container with fewer. And they spin while they
+    wait: beside one busy program on two cores, a small model then trains fifteen times slower.
     """
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     if usable_cores() < _visible_cores():
         os.environ.setdefault("OMP_NUM_THREADS", str(usable_cores()))
 

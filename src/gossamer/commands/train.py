@@ -65,7 +65,7 @@ def train(
 
         gossamer train digits --set train.workers=4 --set method.inner_steps=50 --out runs/small
 
-        gossamer train --resume runs/small
+        gossamer train --resume runs/small    # after Ctrl-C
 
         gossamer train --resume runs/small --set train.rounds=40
     """
