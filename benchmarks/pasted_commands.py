@@ -92,7 +92,7 @@ SCENES = {
         certs --out certs --workers 8 --syncers 1 --extend
         certs --out certs --workers 12 --extend
         worker my.toml --join 10.0.0.1:7700 --index 5 --certs certs --listen 10.0.0.5:7701 &
-        $ sleep 40
+        60s $ sleep 40
         drain 10.0.0.1:7700 5 --certs certs
         drain 10.0.0.1:7700 3 --certs certs
         stop 10.0.0.1:7700 --certs certs
@@ -105,8 +105,10 @@ SCENES = {
         coordinator cluster --begin-again &
         $ sleep 5
         20s worker cluster --join 127.0.0.1:7700
-        5s worker my.toml --join 10.0.0.1:7700
-        5s syncer my.toml --join 10.0.0.1:7700 --certs certs --listen 10.0.0.9:7701
+        stop 127.0.0.1:7700
+        $ sed -i 's/name = "diloco"/name = "decoupled_diloco"/' my.toml
+        10s worker my.toml --join 127.0.0.1:7700
+        10s syncer my.toml --join 10.0.0.1:7700 --certs certs --listen 10.0.0.9:7701
         5s worker cluster --join 10.0.0.1:7700 --index 0 --certs certs --listen 10.0.0.2:7701
     """,
     "probe": """
@@ -223,9 +225,11 @@ pkill -INT -f 'out runs/smal[l]' &
     """,
     "cluster": """
         $ until ls runs/cluster/worker-000/round-000002; do sleep 1; done 2>/dev/null; \
-kill -9 $(grep -om1 'process [0-9]*' runs/cluster/metrics.jsonl | cut -c9-) &
+kill -9 $(grep -om1 'process [0-9]*' runs/cluster/metrics.jsonl | cut -c9-); \
+until ls runs/cluster/worker-000/round-000012; do sleep 0.5; done 2>/dev/null; \
+gossamer stop runs/cluster &
         200s launch cluster --out runs/cluster
-        launch --resume runs/cluster
+        200s launch --resume runs/cluster
         replay runs/cluster
         replay runs/cluster --until 10 --out runs/after-ten
         replay runs/cluster --set train.learning_rate=2e-3
@@ -235,7 +239,7 @@ kill -9 $(grep -om1 'process [0-9]*' runs/cluster/metrics.jsonl | cut -c9-) &
         launch --resume runs/cluster --rounds 40
         5s launch --resume runs/cluster --workers 6
         launch --resume runs/cluster --workers 6 --rounds 400 &
-        $ sleep 30
+        60s $ sleep 30
         status runs/cluster
         drain runs/cluster 3
         stop runs/cluster
