@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -16,11 +18,12 @@ from gossamer.comm.collectives import (
     average_survivors,
 )
 from gossamer.comm.common import CommonVectors
-from gossamer.comm.context import Context, Round
-from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MIN, SEGMENTS_MAX
+from gossamer.comm.context import Context, Outgoing, Round
+from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MIN, SEGMENTS_MAX, Pipeline
 from gossamer.errors import CollectiveFailed
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
+from gossamer.sim.post import Post, SimMessage
 from gossamer.testing import run_workers
 from gossamer.training.settings import Training
 
@@ -260,3 +263,30 @@ def test_nothing_is_fed_back_of_two_letters_of_which_one_was_merged() -> None:
         encoding.posted("x", inputs(1, 200)[0] * (turn + 1))
     encoding.settle("x", is_merged=True)
     assert encoding.residuals is not None and not encoding.residuals["x"].any()
+
+
+def test_a_long_vector_is_averaged_with_few_payloads_in_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Bits and time are those of taking all means at the end."""
+    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MAX", SEGMENT_VALUES_MIN)
+    values, sent, most = inputs(2, 32 * SEGMENT_VALUES_MIN), [], [0]
+    send = Post.send
+
+    def noted(post: Post, src: int, message: Outgoing, num_bytes: int) -> SimMessage:
+        parcel = send(post, src, message, num_bytes)
+        sent.append((weakref.ref(message.payload), parcel))
+        most[0] = max(most[0], sum(p() is not None or m.payload is not None for p, m in sent))
+        return parcel
+
+    async def work(ctx: Context, round_: Round) -> tuple[list[float], float]:
+        mine = values[ctx.worker].clone()
+        await all_reduce_mean(ctx, round_.tag("x"), (0, 1), mine, Coding("bf16"))
+        return mine.tolist(), ctx.now()
+
+    monkeypatch.setattr(Post, "send", noted)
+    network = Network(bandwidth="1Mbit/s", latency="20ms")
+    results = run_workers(2, work, network=network).results
+    assert most[0] <= 16 and len(sent) > 128
+    monkeypatch.setattr(Pipeline, "lag", 32)
+    assert run_workers(2, work, network=network).results == results

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 import torch
 from torch import Tensor
 
+from gossamer.comm.agreement import Flag
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import (
     all_reduce_mean,
@@ -52,7 +54,7 @@ def values_of(worker: int, size: int = 5000) -> Tensor:
 
 
 @damages
-@pytest.mark.parametrize("phase", [0, 1, 2], ids=["contributions", "results", "votes"])
+@pytest.mark.parametrize("phase", [0, 1], ids=["contributions", "results"])
 def test_an_all_reduce_with_a_wrong_payload_fails_and_changes_nothing(
     monkeypatch: pytest.MonkeyPatch, damage: Damage, phase: int
 ) -> None:
@@ -64,13 +66,26 @@ def test_an_all_reduce_with_a_wrong_payload_fails_and_changes_nothing(
             await all_reduce_mean(ctx, round_.tag("x"), round_.members.workers, mine)
         return torch.equal(mine, values_of(ctx.worker))
 
-    async def faulty_or_not(ctx: Context, round_: Round) -> bool:
-        if ctx.worker != FAULTY or phase < 2:
-            return await work(ctx, round_)
-        await all_reduce_mean(ctx, round_.tag("x"), round_.members.workers, values_of(FAULTY))
-        return True  # it has heard of nothing wrong
+    assert run_workers(3, work).results == {0: True, 1: True, 2: True}
 
-    assert run_workers(3, faulty_or_not).results == {0: True, 1: True, 2: True}
+
+@damages
+@pytest.mark.parametrize("has_flag", [False, True])
+def test_a_malformed_vote_is_outvoted_unless_it_had_a_flag(
+    monkeypatch: pytest.MonkeyPatch, damage: Damage, has_flag: bool
+) -> None:
+    make_faulty(monkeypatch, damage, lambda tag: tag.phase == 2)
+
+    async def work(ctx: Context, round_: Round) -> Tensor:
+        mine, flag = values_of(ctx.worker), Flag(False) if has_flag else None
+        with suppress(CollectiveFailed):
+            await all_reduce_mean(ctx, round_.tag("x"), round_.members.workers, mine, flag=flag)
+        return mine
+
+    mean = torch.stack([values_of(worker) for worker in range(3)]).mean(0)
+    for worker, result in run_workers(3, work).results.items():
+        has_failed = has_flag and worker != FAULTY  # that one has heard of nothing wrong
+        torch.testing.assert_close(result, values_of(worker) if has_failed else mean)
 
 
 @damages

@@ -37,8 +37,10 @@ class FloatCodec:
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`."""
         check_payload(payload, out.numel(), self)
-        if not out.is_meta:
-            out.copy_(from_bytes(payload, self.dtype))
+        if out.is_meta:
+            return
+        is_aligned = payload.stride() == (1,) and not payload.storage_offset()  # needs no copy
+        out.copy_(payload.view(self.dtype) if is_aligned else from_bytes(payload, self.dtype))
 
     def error_bound(self, values: Tensor) -> Tensor:
         """Half a unit in the last place: 2^-24, 2^-8 or 2^-11 of the value; 0 for fp32 of fp32."""

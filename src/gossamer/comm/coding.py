@@ -174,10 +174,11 @@ class Written:
         payloads = [_encoded(part, codec) for part, (_, codec) in pairs]
         return payloads[0] if len(payloads) == 1 else torch.cat(payloads)
 
-    def decode(self, payload: Tensor) -> Tensor:
+    def decode(self, payload: Tensor, into: Tensor | None = None) -> Tensor:
         """Return the values [n] of a payload made here, or of a peer's for `read` to check.
 
-        Raises `PayloadCorrupt` where encoded ones are none of n values.
+        Encoded values are written to `into` [n], or to new memory. Raises `PayloadCorrupt` unless
+        there are n of them.
         """
         if not self.pieces:
             return payload
@@ -189,7 +190,7 @@ class Written:
             )
         if payload.is_meta:  # nothing to decode, and torch works out shapes at length
             return self.values
-        values = torch.empty_like(self.values)
+        values = torch.empty_like(self.values) if into is None else into
         outs = _cut_to(values, [size for size, _ in self.pieces])
         parts = zip(_cut_to(payload, sizes), outs, self.pieces, strict=True)
         try:
@@ -223,7 +224,7 @@ class Written:
         """
         parts = float(len(sources))
         if weights is None or len(set(weights)) == 1:
-            mean = mean_of(sources, out=None if self.pieces else self.values)
+            mean = mean_of(sources, out=self.values if self.residual is None else None)
         else:
             parts, mean = sum(weights) / weights[own], weighted_average(sources, weights)
         if not self.pieces:
@@ -231,7 +232,7 @@ class Written:
                 self.take(mean)
             return Averaged(self.values, None, parts)
         payload = self.encode(mean)
-        self.take(self.decode(payload))
+        self.decode(payload, self.values)
         return Averaged(payload, None if self.residual is None else mean, parts)
 
     def feed_back(self, sent: Tensor) -> None:

@@ -149,47 +149,81 @@ async def all_reduce_mean(
     if again is None:
         again = partial(values.copy_, await ctx.compute(values.clone))
     missed, disputes = _Missed(), disputes or Disputes()
-    peers = [worker for worker in members if worker != ctx.worker]
-    results_tag = tag._replace(phase=1)
     pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
-    means: list[Averaged] = []
-    transfers: list[dict[int, Transfer]] = []
-    intact = True
-    for index in range(len(pipeline)):
-        flight = await pipeline.advance(index, members)
-        received = await _receive_contributions(ctx, flight, members, missed=missed)
-        intact &= len(received) == len(members)
-        means.append(await average_chunk(ctx, flight, received))
-        del received  # or it would lie here until the next ones have come
-        part = results_tag._replace(segment=index)
-        transfers.append({peer: ctx.send(peer, part, means[index].payload) for peer in peers})
-    checksums: dict[int, list[int]] = {owner: [] for owner in members}
-    for index, flight in enumerate(pipeline.flights):
-        part = results_tag._replace(segment=index)
-        results = await _receive_all(ctx, part, peers, flight.chunks, missed=missed)
-        intact = intact and len(results) == len(peers) and await flight.has_arrived()
-        if intact:
-            for owner in members:
-                checksums[owner].append(
-                    await ctx.compute(_take, flight.chunks[owner], results.pop(owner, None))
-                )
+    attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
+    await attempt.exchange()
+    intact, checksums = attempt.is_intact, attempt.checksums
     invalid = [worker in missed.invalid for worker in members]
     ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
     disputes.may_be_behind |= intact
     votes = await _vote(
         ctx, tag._replace(phase=2), members, ballot, missed, may_be_behind=disputes.may_be_behind
     )
+    # The sender of a malformed vote goes on, so a majority must too; but not without its flag.
+    if intact and flag is None and 0 < 2 * len(missed.invalid) < len(members):
+        ctx.record("invalid_messages", 1.0)
+        votes.update(dict.fromkeys(missed.invalid, ballot))
     try:
         what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
         check_votes(what, votes, flag)
     except CollectiveFailed:
-        await _give_up([*(flight.transfers for flight in pipeline.flights), *transfers], missed)
+        await _give_up([*(flight.transfers for flight in pipeline.flights), *attempt.sent], missed)
         await ctx.compute(again)
         raise
     pipeline.note_equals()
-    if coding.residual is not None:
-        for flight, mean in zip(pipeline.flights, means, strict=True):
-            await ctx.compute(flight.feed_back, ctx.worker, mean)
+    for flight, mean in zip(pipeline.flights, attempt.means, strict=False):
+        await ctx.compute(flight.feed_back, ctx.worker, mean)
+
+
+class _Attempt:
+    """The exchange of contributions and means in one attempt at an all-reduce.
+
+    Attributes:
+        is_intact: every message so far was usable, and this worker's have arrived.
+        checksums: by owner, of the means that were taken.
+        sent: by segment, the transfers of this worker's mean.
+        means: by segment, this worker's; kept for error feedback only.
+    """
+
+    def __init__(
+        self, ctx: Context, tag: Tag, members: tuple[int, ...], pipeline: Pipeline, missed: _Missed
+    ) -> None:
+        self._ctx, self._tag, self._members = ctx, tag, members
+        self._pipeline, self._missed = pipeline, missed
+        self._peers = [worker for worker in members if worker != ctx.worker]
+        self.is_intact = True
+        self.checksums: dict[int, list[int]] = {owner: [] for owner in members}
+        self.sent: list[dict[int, Transfer]] = []
+        self.means: list[Averaged] = []
+
+    async def exchange(self) -> None:
+        """Average all segments."""
+        count, lag = len(self._pipeline), self._pipeline.lag
+        for index in range(count + lag):
+            if index < count:
+                await self._send_mean(index)
+            if index >= lag:
+                await self._take_means(index - lag)
+
+    async def _send_mean(self, index: int) -> None:
+        ctx, members = self._ctx, self._members
+        flight = await self._pipeline.advance(index, members)
+        received = await _receive_contributions(ctx, flight, members, missed=self._missed)
+        self.is_intact &= len(received) == len(members)
+        mean = await average_chunk(ctx, flight, received)
+        if mean.exact is not None:
+            self.means.append(mean)
+        tag = self._tag._replace(segment=index)
+        self.sent.append({peer: ctx.send(peer, tag, mean.payload) for peer in self._peers})
+
+    async def _take_means(self, index: int) -> None:
+        ctx, peers, flight = self._ctx, self._peers, self._pipeline.flights[index]
+        tag = self._tag._replace(segment=index)
+        means = await _receive_all(ctx, tag, peers, flight.chunks, missed=self._missed)
+        self.is_intact = self.is_intact and len(means) == len(peers) and await flight.has_arrived()
+        if self.is_intact:
+            for owner, sums in self.checksums.items():
+                sums.append(await ctx.compute(_take, flight.chunks[owner], means.pop(owner, None)))
 
 
 async def _give_up(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed) -> None:

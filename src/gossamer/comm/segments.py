@@ -42,7 +42,7 @@ class Flight:
     tag: Tag
     workers: tuple[int, ...]
     chunks: dict[int, Written]  # views of the values, by owner
-    payloads: dict[int, Tensor]  # mine, by owner
+    payloads: dict[int, Tensor]  # mine, by owner; kept for error feedback only
     transfers: dict[int, Transfer]  # mine, by owner
     traffic: Traffic
     equals: list[bool] = field(default_factory=list)  # whether two contributions were the same
@@ -66,7 +66,8 @@ class Flight:
 
     def adopt(self, owner: int, result: Tensor) -> None:
         """Take an owner's average of its chunk, in which my contribution is."""
-        self.chunks[owner].feed_back(self.payloads[owner])
+        if self.payloads:
+            self.chunks[owner].feed_back(self.payloads[owner])
         self.chunks[owner].take(result)
 
     def feed_back(self, worker: int, averaged: Averaged) -> None:
@@ -96,6 +97,16 @@ class Pipeline:
 
     def __len__(self) -> int:
         return len(self.segments)
+
+    @property
+    def lag(self) -> int:
+        """Return how many segments a worker averages before it takes the first means of the others.
+
+        Encoded means take memory of their own until they are taken. Of a long vector they are taken
+        as soon as contributions have arrived that left after them, which costs no time.
+        """
+        is_costly = len(self) > SEGMENTS_MAX and self.segments[0].pieces
+        return _AHEAD + 1 if is_costly else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:
         """The contributions of segment `index`; those up to `_AHEAD` behind it leave as well."""
@@ -136,7 +147,8 @@ async def send_contributions(
             with encoding_errors(ctx, tag.kind):
                 payloads[owner] = await ctx.compute(chunk.encode, chunk.source)
         transfers[owner] = ctx.send(owner, tag, payloads[owner], traffic)
-    return Flight(tag, workers, chunks, payloads, transfers, traffic)
+    kept = {} if vector.residual is None else payloads
+    return Flight(tag, workers, chunks, kept, transfers, traffic)
 
 
 async def average_chunk(
