@@ -280,7 +280,7 @@ def _words(
             f"Faster, but with losses published only for fewer sites or inner steps: {times}."
         )
     for found in left_out:
-        with_it = f"the run takes {format_duration(found.time_s)}"
+        with_it = f"the best choice takes {format_duration(found.time_s)}"
         if found.time_s == math.inf:
             with_it = "no method can be recommended"
         lines.append(f"Left out: {found.site}, as its link is the slowest: with it {with_it}.")
