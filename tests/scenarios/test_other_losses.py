@@ -6,6 +6,7 @@ Damaged files and signals are tested where they occur (`test_checkpoints.py`, `t
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +18,7 @@ from test_scenarios import ROUND_S, RUN, simulated
 
 from gossamer.errors import RunFailed
 from gossamer.members.context import WorkerContext
+from gossamer.members.membership import Membership
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
@@ -116,6 +118,62 @@ def test_a_peer_that_keeps_sending_nonsense_ends_alone(
     assert told in run.coordinator.wait("lost", worker=1)["reason"]
     for process in run.others(1):
         assert process.wait("end")["parameters"] == bytes(crashed.parameters[0].numpy()).hex()
+
+
+@pytest.mark.parametrize("world", ["simulated", "processes"])
+def test_a_peer_whose_votes_are_malformed_is_outvoted(
+    cluster: Start, monkeypatch: pytest.MonkeyPatch, world: str
+) -> None:
+    """It hears good votes and goes on. So must the others, or it would train alone."""
+    options, fault = {**RUN, "rounds": 4}, (1, "malformed votes", 2)
+    job = make_job(options, lambda point, round_index: None)
+    given: dict[str, Any] = {"method": job.method, "task": job.task, "training": job.training}
+    undisturbed = simulate(**given, seed=job.seed).parameters
+    if world == "simulated":
+        monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(*fault))
+        assert torch.equal(simulate(**given, seed=job.seed).parameters, undisturbed)
+        return
+    run = cluster(**{**options, "deadline_s": 60.0})
+    run.start_all(lasting_fault=fault)
+    for worker, end in run.finish().items():
+        assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
+
+
+@pytest.mark.parametrize("faulty", [0, 2])
+def test_a_simulated_peer_whose_messages_never_fit_is_left_out_and_ends_the_second_time(
+    monkeypatch: pytest.MonkeyPatch, faulty: int
+) -> None:
+    """Nobody waits for messages of an earlier round: to the others it looks like a slow worker."""
+    monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(faulty, "an earlier round", 2))
+    result = simulated(Faults(), rounds=20)
+    losses = [(e["worker"], e["cause"]) for e in result.history if e["kind"] == "lost"]
+    assert losses == [(faulty, "unheard"), (faulty, "unheard"), (faulty, "error")]
+    assert result.workers == tuple(worker for worker in range(3) if worker != faulty)
+
+
+def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Without latency such a simulation never ended."""
+    reassign, calls = Membership.reassign, itertools.count()
+
+    def counted(*args: Any) -> None:
+        assert next(calls) < 500
+        reassign(*args)
+
+    monkeypatch.setattr(Membership, "reassign", counted)
+    monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(1, "a later round", 1))
+    job = make_job({**RUN, "workers": 2, "rounds": 12}, lambda point, round_index: None)
+    simulate(method=job.method, task=job.task, training=job.training, timing=Timing(step_time=0.5))
+    assert next(calls) > 1
+
+
+def test_a_process_whose_messages_never_fit_is_left_out(cluster: Start) -> None:
+    run = cluster(**{**RUN, "deadline_s": 1.0})
+    run.start_all(lasting_fault=(1, "an earlier round", 2))
+    assert "in vain" in run.coordinator.wait("lost", worker=1, cause="unheard")["reason"]
+    for process in run.others(1):
+        process.wait("boundary", round=3)
 
 
 def test_a_simulated_worker_that_returns_in_the_last_round_has_no_result() -> None:

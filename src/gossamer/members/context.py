@@ -30,10 +30,11 @@ from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.transport import Transport
-from gossamer.errors import CommError, PeerLost
+from gossamer.errors import CommError, PeerLost, TimedOut
 from gossamer.members.activity import Activity
 from gossamer.members.course import Course
 from gossamer.members.log import MemberLog
+from gossamer.members.messages import PEERS_SHOWN
 from gossamer.seeding import torch_stream
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.replica import Replica
@@ -60,6 +61,12 @@ class Progress(Activity):
 
     def __post_init__(self) -> None:
         super().__init__()
+        self.in_vain_s: dict[int, float] = {}  # by peer: timeouts in repeated averages of the round
+
+    def of_waiting(self) -> dict[str, Any]:
+        """Return the fields of a report that describe the waits for peers."""
+        in_vain_s = tuple(self.in_vain_s.items())[:PEERS_SHOWN]
+        return {"waiting": self.is_waiting, "repeats": self.repeats, "in_vain_s": in_vain_s}
 
     @property
     def is_waiting(self) -> bool:
@@ -282,16 +289,18 @@ class WorkerContext(Outlet, Mail):
         self._ledger.add(round_index, message.tag.kind, self.worker, message.dst, weight)
 
     async def recv(self, src: int, tag: Tag, *, timeout: float | None = None) -> Tensor:
-        progress = self.progress
+        progress, wait_s = self.progress, self.deadline if timeout is None else timeout
         progress.repeats |= tag.attempt > 0
         with progress.during("waits"):
             try:
-                work = self._received(src, tag, self.deadline if timeout is None else timeout)
+                work = self._received(src, tag, wait_s)
                 payload = await (
                     work if self.course is None else self.course.hear(("recv", src, tag), work)
                 )
-            except CommError:
+            except CommError as error:
                 progress.failed_transfers += 1
+                if isinstance(error, TimedOut) and progress.repeats and wait_s < math.inf:
+                    progress.in_vain_s[src] = progress.in_vain_s.get(src, 0.0) + wait_s
                 raise
             progress.counter += 1
             return to_device(payload, self.replica.parameters.device)
@@ -384,6 +393,7 @@ class WorkerContext(Outlet, Mail):
         self.round_activity = progress.end_round()
         progress.counter += 1
         progress.rounds_completed, progress.repeats = state.rounds_completed, False
+        progress.in_vain_s.clear()
         self._carrier.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
         if state.rounds_completed < self.num_rounds:

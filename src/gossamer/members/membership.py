@@ -13,7 +13,7 @@ The rules:
 - A worker that waits for its peers may do so for longer than the deadline, as they may train for
   longer. If all wait for each other, one of them has to leave.
 - Two workers that cannot reach each other block an average over all. One of them has to leave, and
-  comes back when they can (`standstill`).
+  comes back when they can (`standstill`). So has a worker whose messages nobody is waiting for.
 - If a connection is lost, the coordinator dials the worker. If nothing listens there, the worker is
   lost at once; if there is no answer, it is lost as soon as an average waits for it.
 - The only worker with the state of the run is never given up, as the others could not continue.
@@ -54,7 +54,13 @@ from gossamer.members.seats import (
     overdue,
     rounds_to_go_on_from,
 )
-from gossamer.members.standstill import cut_from, is_irreplaceable, is_missed, to_leave_out
+from gossamer.members.standstill import (
+    cut_from,
+    is_irreplaceable,
+    is_missed,
+    note_waits,
+    to_leave_out,
+)
 
 KEPT_LOSSES = 32
 RETURN_S = 15.0  # within which workers that train find a coordinator that has lost its store
@@ -206,6 +212,7 @@ class Membership:
             rounds = report.round_started - seat.round_started  # after an outage: of a longer time
             seat.stride = math.ceil(rounds * every_s / max(every_s, since_s))
         self._completed(seat, report.round_started, report.rounds_completed, now_s)
+        note_waits(self.seats, seat, report.in_vain_s)
         self._advance(now_s)
 
     def reassign(self, request: ReassignRequest, now_s: float) -> None:

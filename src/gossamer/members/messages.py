@@ -1,6 +1,6 @@
 """Messages between workers and the coordinator: typed, frozen, and checked strictly.
 
-On the wire a message is JSON, `{"protocol": 2, "kind": "join", "body": {...}}`. Unknown fields,
+On the wire a message is JSON, `{"protocol": N, "kind": "join", "body": {...}}`. Unknown fields,
 wrong types, numbers out of range and absurd sizes are refused before anything looks at them. The
 envelope and the body of a `Refusal` stay as they are in every version, so that two versions can
 tell each other what is wrong.
@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from gossamer.members.log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
-PROTOCOL = 3  # raised with each release that changes a message
+PROTOCOL = 4  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
@@ -132,7 +132,7 @@ class Loss(Message):
 
     worker: Index
     incarnation: Counter
-    cause: Short  # crash, hang, silent, link, replaced, or as in `LeaveRequest`
+    cause: Short  # crash, hang, silent, link, unheard, replaced, or as in `LeaveRequest`
     reason: Text
     round: RoundOrNone  # the newest that anybody had started
 
@@ -247,6 +247,8 @@ class Standing(Figures):
     starting: bool = False  # has a state, and has done no step on it
     repeats: bool = False  # an average of this round that has failed before
     unreached: Annotated[tuple[Index, ...], Field(max_length=1024)] = ()  # no connection to these
+    # Peers, each with the time for which repeated averages of this round have waited for nothing.
+    in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
 
 
 class Report(Standing, FromProcess):

@@ -58,9 +58,9 @@ class Seat:
     repeats: bool = False  # an average that has failed before
     counted_s: float = -math.inf  # when `round_started` was last heard of
     stride: int = 0  # rounds in the time from one report to the next
-    unreached: dict[int, float] = field(
-        default_factory=dict
-    )  # peer without a connection: since when
+    unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since
+    # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now.
+    in_vain_s: dict[int, tuple[float, float]] = field(default_factory=dict)
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
 
     @property

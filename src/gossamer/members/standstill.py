@@ -3,6 +3,9 @@
 Two workers may be unable to reach each other while the coordinator reaches both. An average over
 all members then fails each time it is repeated, until one of the two has left. Methods that mix
 with only some of the others continue, and lose nobody.
+
+A worker whose messages are mislabelled looks like a slow one to its peers. Only the coordinator
+knows that it is waiting too.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ from gossamer.members.plan import Plan
 from gossamer.members.seats import Seat
 
 Link = tuple[int, int]  # lower index first
+UNHEARD = "unheard"  # cause of a loss: its links work, and its peers wait for it in vain
+_IN_VAIN_MAX = 2.5  # deadlines; the first timeout may be of a wait from when it was only late
 
 
 class Misfit(NamedTuple):
@@ -26,7 +31,19 @@ class Misfit(NamedTuple):
 
 def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
     """Return the worker that has to leave; None while the round can be completed."""
-    return _cut_off(seats, now_s, plan.deadline_s) or _last_of_idle(seats, now_s, plan)
+    return (
+        _cut_off(seats, now_s, plan.deadline_s)
+        or _unheard(seats, _IN_VAIN_MAX * plan.deadline_s)
+        or _last_of_idle(seats, now_s, plan)
+    )
+
+
+def note_waits(seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int, float]]) -> None:
+    """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
+    before, seat.in_vain_s = seat.in_vain_s, {}
+    if in_vain_s and _all_repeat(seats):
+        for peer, total_s in in_vain_s:
+            seat.in_vain_s[peer] = before[peer][0] if peer in before else total_s, total_s
 
 
 def is_missed(seats: Iterable[Seat], worker: int) -> bool:
@@ -93,6 +110,35 @@ def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit |
         f"it ({seats[worst].address}) and {peers} cannot reach each other: look at firewalls, "
         f"routes and --advertise",
     )
+
+
+def _all_repeat(seats: Sequence[Seat]) -> bool:
+    """Return whether all workers wait in a repeated average of one round, on working links."""
+    running = {seat.worker: seat for seat in seats if seat.phase == "running"}
+    return len({seat.round_started for seat in running.values()}) == 1 and all(
+        seat.repeats and seat.waiting_for_peer and running.keys().isdisjoint(seat.unreached)
+        for seat in running.values()
+    )
+
+
+def _unheard(seats: Sequence[Seat], patience_s: float) -> Misfit | None:
+    """Return the worker that the others have waited for longest, if one did for `patience_s`."""
+    running = {seat.worker: seat for seat in seats if seat.phase == "running"}
+    waits = [
+        (peer, total_s - first_s)
+        for seat in running.values()
+        for peer, (first_s, total_s) in seat.in_vain_s.items()
+    ]
+    if all(wait_s < patience_s for _, wait_s in waits) or not _all_repeat(seats):
+        return None
+    worst = max(sorted(dict(waits)), key=lambda peer: sum(s for p, s in waits if p == peer))
+    if worst not in running:  # a joiner has a lease of its own; else it has just left
+        return None
+    reason = (
+        "the others have waited for its messages in vain, although it is in their round and can be "
+        "reached: check that it runs the same code as they do"
+    )
+    return Misfit(worst, UNHEARD, reason)
 
 
 def _last_of_idle(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:

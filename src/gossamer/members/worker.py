@@ -19,6 +19,8 @@ from gossamer.members.participant import Participant, Stopped
 from gossamer.methods.base import Method
 from gossamer.training.replica import Replica
 
+_RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator
+
 
 class Worker(Participant):
     """Base of workers in every world."""
@@ -131,6 +133,8 @@ class Worker(Participant):
             reason = f"the state of worker {entry.donor} did not come"
         except PayloadCorrupt as error:
             state, reason = None, str(error)
+        if state is None and self._holds(entry) and loop.time() - started < _RETRY_S:
+            await asyncio.sleep(_RETRY_S)
         if not self._holds(entry):
             return None
         if state is None:

@@ -105,8 +105,7 @@ class SimWorker(Worker):
             **self.identity(),
             **self.position(),
             progress=progress.counter + self._looks,
-            waiting=progress.is_waiting,
-            repeats=progress.repeats,
+            **progress.of_waiting(),
             unreached=self._transport.unreached,
         )
 

@@ -47,8 +47,8 @@ def damaging(
     return damaged
 
 
-def ahead(worker: int, rounds: int, concerns: Callable[[Tag], bool]) -> Dispatch:
-    """Return a `WorkerContext.dispatch` by which one worker's messages name a later round."""
+def shifted(worker: int, rounds: int, concerns: Callable[[Tag], bool]) -> Dispatch:
+    """Return a `WorkerContext.dispatch` by which one worker's messages name another round."""
     dispatch = WorkerContext.dispatch
 
     def mislabelled(ctx: WorkerContext, message: Outgoing) -> Transfer:
@@ -61,14 +61,20 @@ def ahead(worker: int, rounds: int, concerns: Callable[[Tag], bool]) -> Dispatch
 
 
 def faulty_from(worker: int, fault: str, round_index: int) -> Dispatch:
-    """Return the `dispatch` of a worker with a lasting fault: in `DAMAGES`, or "a later round"."""
+    """Return the `dispatch` of a worker with a lasting fault.
+
+    Args:
+        fault: one of `DAMAGES`, "malformed votes", "a later round" or "an earlier round".
+    """
 
     def concerns(tag: Tag) -> bool:
         return tag.round_index >= round_index
 
     if fault in DAMAGES:
         return damaging(worker, DAMAGES[fault], concerns, unchecked=False)
-    return ahead(worker, 5, concerns)
+    if fault == "malformed votes":
+        return damaging(worker, DAMAGES["a column"], lambda tag: concerns(tag) and tag.phase == 2)
+    return shifted(worker, {"a later round": 5, "an earlier round": -1}[fault], concerns)
 
 
 def first_attempt_of(round_index: int) -> Callable[[Tag], bool]:
