@@ -52,9 +52,9 @@ def test_processes_whose_state_nobody_has_kept_say_so_and_can_begin_again(cluste
 
 
 def test_a_simulated_step_longer_than_the_deadline_costs_nobody_a_place() -> None:
-    slow = SlowPhase(worker=1, start=3 * ROUND_S, duration=60, factor=50)
+    slow = SlowPhase(worker=1, start=3 * ROUND_S, duration=200, factor=50)
     result = simulated(Faults(slow=[slow]), rounds=10)
-    assert result.summary["time_s"] > 10 * ROUND_S + 40
+    assert result.summary["time_s"] > 10 * ROUND_S + 180
     assert not [event for event in result.history if event["kind"] == "lost"]
 
 

@@ -160,7 +160,8 @@ async def all_reduce_mean(
         ctx, tag._replace(phase=2), members, ballot, missed, may_be_behind=disputes.may_be_behind
     )
     # The sender of a malformed vote goes on, so a majority must too; but not without its flag.
-    if intact and flag is None and 0 < 2 * len(missed.invalid) < len(members):
+    is_minority = intact and flag is None and 0 < 2 * len(missed.invalid) < len(members)
+    if is_minority and all(v is None or v.tolist() == ballot.tolist() for v in votes.values()):
         ctx.record("invalid_messages", 1.0)
         votes.update(dict.fromkeys(missed.invalid, ballot))
     try:

@@ -61,7 +61,7 @@ class Progress(Activity):
 
     def __post_init__(self) -> None:
         super().__init__()
-        self.in_vain_s: dict[int, float] = {}  # by peer: timeouts in repeated averages of the round
+        self.in_vain_s: dict[int, float] = {}  # by peer: timeouts since its last message
 
     def of_waiting(self) -> dict[str, Any]:
         """Return the fields of a report that describe the waits for peers."""
@@ -303,6 +303,7 @@ class WorkerContext(Outlet, Mail):
                     progress.in_vain_s[src] = progress.in_vain_s.get(src, 0.0) + wait_s
                 raise
             progress.counter += 1
+            progress.in_vain_s.pop(src, None)
             return to_device(payload, self.replica.parameters.device)
 
     async def _received(self, src: int, tag: Tag, wait_s: float) -> Tensor:

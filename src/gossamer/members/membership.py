@@ -314,6 +314,7 @@ class Membership:
         if now_s - self._last_heard_s > self.plan.deadline_s / 2:
             for other in self.seats:
                 other.last_report_s = other.last_progress_s = now_s
+                other.in_vain_s = {}
         self._last_heard_s = seat.last_report_s = now_s
         # Nothing would tell of the end of one that is not attached.
         dial_at_s = now_s + self.plan.keepalive_s

@@ -11,12 +11,12 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
-from gossamer.errors import Interrupted, OutOfSync, WorkerFaulty
+from gossamer.errors import Interrupted, OutOfSync
 from gossamer.members.context import Progress
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import Entry, Role, View
 from gossamer.members.peers import ParticipantTransport, Peers
-from gossamer.members.standstill import UNHEARD
+from gossamer.members.standstill import check_heard
 
 
 class Stopped(Exception):
@@ -137,11 +137,8 @@ class Participant(ABC):
         """Run the method to its end, joining again where this process was given up.
 
         Returns its last state; None where the run was over before this process could take part.
-
-        Raises `WorkerFaulty` when it was given up as unheard twice in a row, as it would stop the
-        others after each return.
+        Raises `WorkerFaulty` as `check_heard` does.
         """
-        was_unheard = False
         while True:
             try:
                 state = await self._enter()
@@ -158,9 +155,4 @@ class Participant(ABC):
                 self._counts_anew = True  # as a coordinator that has lost its store does
                 await self._join()
                 self._out_of_sync = None
-                own = [loss for loss in self._newest_view().losses if loss.worker == self.place]
-                is_unheard = bool(own) and own[-1].cause == UNHEARD
-                if was_unheard and is_unheard:
-                    message = f"worker {self.place} was given up twice: {own[-1].reason}"
-                    raise WorkerFaulty(message, (self.place,)) from None
-                was_unheard = is_unheard
+                check_heard(self._newest_view(), self.place)

@@ -13,12 +13,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from gossamer.errors import WorkerFaulty
+from gossamer.members.messages import View
 from gossamer.members.plan import Plan
 from gossamer.members.seats import Seat
 
 Link = tuple[int, int]  # lower index first
 UNHEARD = "unheard"  # cause of a loss: its links work, and its peers wait for it in vain
 _IN_VAIN_MAX = 2.5  # deadlines; the first timeout may be of a wait from when it was only late
+_SOON = 100  # rounds; where they are short, so many may pass until a worker is back
 
 
 class Misfit(NamedTuple):
@@ -41,9 +44,22 @@ def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | No
 def note_waits(seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int, float]]) -> None:
     """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
     before, seat.in_vain_s = seat.in_vain_s, {}
-    if in_vain_s and _all_repeat(seats):
-        for peer, total_s in in_vain_s:
-            seat.in_vain_s[peer] = before[peer][0] if peer in before else total_s, total_s
+    if not in_vain_s or not _all_repeat(seats):
+        return
+    running = {other.worker for other in seats if other.phase == "running"}
+    for peer, total_s in (wait for wait in in_vain_s if wait[0] in running):  # joiners have leases
+        first_s, last_s = before.get(peer, (total_s, total_s))
+        seat.in_vain_s[peer] = first_s if total_s >= last_s else total_s, total_s
+
+
+def check_heard(view: View, worker: int) -> None:
+    """Raise `WorkerFaulty` if a worker was given up as unheard, and again soon after its return.
+
+    It would stop the others after each return. A new process in its place may try again.
+    """
+    own = [loss for loss in view.losses if loss.worker == worker][-2:]
+    if [loss.cause for loss in own] == [UNHEARD] * 2 and own[1].round - own[0].round <= _SOON:
+        raise WorkerFaulty(f"worker {worker} was given up twice: {own[1].reason}", (worker,))
 
 
 def is_missed(seats: Iterable[Seat], worker: int) -> bool:
@@ -128,12 +144,11 @@ def _unheard(seats: Sequence[Seat], patience_s: float) -> Misfit | None:
         (peer, total_s - first_s)
         for seat in running.values()
         for peer, (first_s, total_s) in seat.in_vain_s.items()
+        if peer in running
     ]
     if all(wait_s < patience_s for _, wait_s in waits) or not _all_repeat(seats):
         return None
     worst = max(sorted(dict(waits)), key=lambda peer: sum(s for p, s in waits if p == peer))
-    if worst not in running:  # a joiner has a lease of its own; else it has just left
-        return None
     reason = (
         "the others have waited for its messages in vain, although it is in their round and can be "
         "reached: check that it runs the same code as they do"
