@@ -20,6 +20,8 @@ from pathlib import Path
 
 import torch
 
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+
 from harnesses.fault_cases import random_fault_case
 from harnesses.old_defects import DEFECTS
 

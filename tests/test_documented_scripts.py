@@ -8,6 +8,7 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -92,3 +93,16 @@ def test_own_loops_join_where_the_coordinator_listens(place: str) -> None:
     text = (ROOT / place).read_text(encoding="utf-8")
     (listens,) = re.findall(r"coordinator --method .*\s+.*--listen (\S+)", text)
     assert re.search(rf"gm\.join\(\s*\"{listens}\"|own_loop\.py {listens}", text)
+
+
+# Those without a parser would do their work.
+BENCHMARKS = [p.name for p in ROOT.glob("benchmarks/*.py") if "argparse" in p.read_text("utf-8")]
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("script", sorted(BENCHMARKS))
+def test_each_benchmark_finds_its_imports(script: str, tmp_path: Path) -> None:
+    """They import from `tests`, and no other test runs them as scripts."""
+    command = [sys.executable, str(ROOT / "benchmarks" / script), "--help"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
