@@ -13,6 +13,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+# Read on import, here and in the tests' programs. Threads that spin take the other tests' cores.
+os.environ.update(OMP_WAIT_POLICY="PASSIVE", OMP_NUM_THREADS="1")
+
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
@@ -61,6 +64,12 @@ def pytest_collection_finish() -> None:
     """Leave torch's objects out of garbage collections, which take a fifth of a second else."""
     gc.freeze()
     gc.set_threshold(10_000)  # as in `light_collector`, which leaves frozen objects alone
+
+
+def pytest_runtest_teardown() -> None:
+    """Undo `run.threads` of a command that ran in this process: it would slow all later tests."""
+    if torch.get_num_threads() != 1:
+        torch.set_num_threads(1)
 
 
 @pytest.fixture

@@ -37,6 +37,7 @@ def three_nodes(room: Sequence[int] = ROOM) -> Iterator[dict[str, str]]:
             "RAY_AUTH_TOKEN": secrets.token_hex(16),
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # which is what keeps Ray to loopback
             "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_worker_niceness": "0",  # or tasks hardly run on a busy machine
             "RAY_TMPDIR": folder,
         }
         (Path(folder) / "ray").mkdir()  # Ray writes the address there, and does not make it

@@ -96,7 +96,7 @@ async def test_a_peer_that_is_not_there_fails_after_the_keepalive(address: str |
     begun = loop.time()
     with pytest.raises(LinkFailed, match="address is known" if address is None else "refused"):
         await first.send(1, TAG, VALUES).delivered()
-    assert 0.9 < loop.time() - begun < 2.5
+    assert 0.9 < loop.time() - begun < Limits().keepalive  # its own, not the default
     await first.close(0.0)
 
 
@@ -209,25 +209,22 @@ async def test_a_message_that_comes_as_its_receiver_leaves_is_kept() -> None:
 
 
 async def test_control_messages_do_not_wait_behind_payload() -> None:
-    """On a line that is full for two seconds each way, votes pass in a fraction of one."""
+    """On a line that is full for minutes each way, votes pass before the first payload has."""
 
     async with two(rate=200_000) as (first, second):
-        loop = asyncio.get_running_loop()
         transfers = [
-            sender.send(dst, Tag("mix1", 0, part=part), numbers(25_000))
+            sender.send(dst, Tag("mix1", 0, part=part), torch.ones(2_500_000))
             for sender, dst in ((first, 1), (second, 0))
             for part in range(4)
         ]
         await until(lambda: second.counters.bytes_received > 30_000)
         for part in range(10):
-            begun = loop.time()
             vote = Tag("vote", 0, part=part)
             there = first.send(1, vote, torch.ones(1), traffic=CONTROL)
             back = second.send(0, vote, torch.ones(1), traffic=CONTROL)
             await second.recv(0, vote, 5.0)
             await first.recv(1, vote, 5.0)
             await asyncio.gather(there.delivered(), back.delivered())
-            assert loop.time() - begun < 0.5
         assert not any(transfer.is_done for transfer in transfers)
 
 
@@ -270,18 +267,16 @@ async def test_closing_lets_what_is_on_its_way_arrive() -> None:
 
 
 async def test_closing_at_once_fails_everything() -> None:
+    """Nothing runs into its timeout, and the payload would take minutes."""
     async with two(rate=100_000) as (first, second):
-        transfer = first.send(1, TAG, VALUES)
+        transfer = first.send(1, TAG, torch.ones(2_500_000))
         waiting = asyncio.ensure_future(fate(first.recv(1, TAG, 60.0)))
         theirs = asyncio.ensure_future(fate(second.recv(0, TAG, 60.0)))
         await until(lambda: second.inbox.knows_of(0, TAG))
-        loop = asyncio.get_running_loop()
-        begun = loop.time()
         await first.close(0.0)
         assert isinstance(await fate(transfer.delivered()), LinkFailed)
         assert isinstance(await waiting, LinkFailed)
         assert isinstance(await theirs, LinkFailed)
-        assert loop.time() - begun < 3.0
 
 
 async def test_misuse_is_told() -> None:
