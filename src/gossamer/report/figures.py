@@ -131,8 +131,9 @@ def _draw_losses(
                     "x", "low", "high", source=source, fill_color=colour, fill_alpha=0.15,
                     legend_label=shown,
                 )  # fmt: skip
+        alpha = 0.45 if len(evaluated.data["x"]) else 1.0  # faint only beside the evaluations
         plot.line(
-            "x", "loss", source=trained, line_color=colour, line_alpha=0.45, legend_label=shown
+            "x", "loss", source=trained, line_color=colour, line_alpha=alpha, legend_label=shown
         )
         plot.line(
             "x", "loss", source=evaluated, line_color=colour, line_width=2, legend_label=shown
