@@ -42,6 +42,7 @@ def start_coordinator(folder: Path) -> tuple[subprocess.Popen[str], str]:
     method = f"diloco:inner_steps={INNER_STEPS}"
     command = [sys.executable, "-m", "gossamer", "coordinator", "--method", method]
     options = ["--workers", "2", "--rounds", str(ROUNDS), "--store", str(folder / "run.sqlite")]
+    options += ["--listen", "127.0.0.1:0"]
     process = subprocess.Popen([*command, *options], stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     line = process.stderr.readline()

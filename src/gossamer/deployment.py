@@ -74,7 +74,7 @@ def coordinator_of(
     """
     cluster = recipe.cluster
     return CoordinatorSettings(
-        listen=listen or cluster.coordinator,
+        listen=listen or cluster.fixed_coordinator,
         store=store,
         workers=recipe.train.workers,
         syncers=recipe.method.num_syncers,

@@ -209,6 +209,7 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def serve(settings: Any, *, on_start: Callable[[str], None], **options: Any) -> Any:
+        assert settings.listen == "127.0.0.1:7700"  # not a free port: it is found after a restart
         on_start(listens)
         options["listener"]("waiting", {"message": "for worker 0"})
         return SimpleNamespace(phase="ended", num_rounds=3)

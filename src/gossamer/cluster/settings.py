@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.cluster.addresses import split_address
+from gossamer.cluster.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.fingerprint import first_difference
 from gossamer.members.plan import FIRST_STEP_S, KEEPALIVE_S, Plan
@@ -17,6 +17,8 @@ from gossamer.members.seats import ALIVE
 from gossamer.settings import Settings
 from gossamer.text_files import find_file
 from gossamer.units import Duration, parse_rate
+
+COORDINATOR_PORT = 7700
 
 
 def known_rate(rate: float | str | None) -> float | None:
@@ -63,7 +65,7 @@ class ClusterSettings(FoundingSettings):
     coordinator: str = Field(
         default="127.0.0.1:0",
         description="HOST:PORT at which the coordinator listens and the workers reach it; port 0 "
-        "(any free one) only works with `gossamer launch`",
+        f"means any free one with `gossamer launch`, and {COORDINATOR_PORT} otherwise",
     )
     listen: str = Field(
         default="127.0.0.1:0",
@@ -97,6 +99,15 @@ class ClusterSettings(FoundingSettings):
         """The same with `certificates` as an absolute path, where it is below `base` or the cwd."""
         path = None if self.certificates is None else find_file(self.certificates, base)
         return self if path is None else self.model_copy(update={"certificates": str(path)})
+
+    @property
+    def fixed_coordinator(self) -> str:
+        """Return the coordinator's address for processes that are started separately.
+
+        On any free port they would not find it, least of all after its restart.
+        """
+        host, port = split_address(self.coordinator)
+        return join_address(host, port or COORDINATOR_PORT)
 
 
 class CoordinatorSettings(FoundingSettings):

@@ -55,7 +55,7 @@ JoinOption = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of the coordinator; default: cluster.coordinator of the recipe.",
+        help="Address of the coordinator; default: cluster.coordinator, or 127.0.0.1:7700.",
     ),
 ]
 
@@ -103,7 +103,7 @@ def coordinator(
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Address at which it listens; default: cluster.coordinator of the recipe.",
+            help="Address at which it listens; default: cluster.coordinator, or 127.0.0.1:7700.",
         ),
     ] = None,
     certs: CertsOption = None,
@@ -310,8 +310,8 @@ def connection_of(
     index, credentials = own_credentials(folder, index, role)
     sends_at, delay_s = line_of(recipe, rate)
     return index, ProcessLink(
-        join or cluster.coordinator, listen or cluster.listen, advertise, credentials, sends_at,
-        delay_s,
+        join or cluster.fixed_coordinator, listen or cluster.listen, advertise, credentials,
+        sends_at, delay_s,
     )  # fmt: skip
 
 
