@@ -169,7 +169,7 @@ def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
 
 
 def test_a_process_whose_messages_never_fit_is_left_out(cluster: Start) -> None:
-    run = cluster(**{**RUN, "deadline_s": 1.0})
+    run = cluster(**{**RUN, "deadline_s": 2.0})
     run.start_all(lasting_fault=(1, "an earlier round", 2))
     assert "in vain" in run.coordinator.wait("lost", worker=1, cause="unheard")["reason"]
     for process in run.others(1):

@@ -13,7 +13,8 @@ The rules:
 - A worker that waits for its peers may do so for longer than the deadline, as they may train for
   longer. If all wait for each other, one of them has to leave.
 - Two workers that cannot reach each other block an average over all. One of them has to leave, and
-  comes back when they can (`standstill`). So has a worker whose messages nobody is waiting for.
+  comes back when they can (`standstill`).
+- A worker with mislabelled messages blocks it too, and has to leave after a few deadlines.
 - If a connection is lost, the coordinator dials the worker. If nothing listens there, the worker is
   lost at once; if there is no answer, it is lost as soon as an average waits for it.
 - The only worker with the state of the run is never given up, as the others could not continue.
