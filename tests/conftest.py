@@ -7,6 +7,7 @@ the commands that are printed begin with `gossamer` (`test_shell.py` has the oth
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import subprocess
 import sys
@@ -34,6 +35,15 @@ _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH
 os.environ["PATH"] = os.pathsep.join(
     [str(Path(sys.executable).parent), os.environ["PATH"], *_ADMIN]
 )
+
+
+def _is_of_this_test(record: logging.LogRecord) -> bool:
+    """Return False for gRPC's complaint about a late event for the loop of an earlier test."""
+    is_closed = bool(record.exc_info) and str(record.exc_info[1]) == "Event loop is closed"
+    return not (is_closed and "PollerCompletionQueue" in record.getMessage())
+
+
+logging.getLogger("asyncio").addFilter(_is_of_this_test)
 
 
 def pytest_configure(config: pytest.Config) -> None:
