@@ -96,7 +96,7 @@ async def test_a_peer_that_is_not_there_fails_after_the_keepalive(address: str |
     begun = loop.time()
     with pytest.raises(LinkFailed, match="address is known" if address is None else "refused"):
         await first.send(1, TAG, VALUES).delivered()
-    assert 0.9 < loop.time() - begun < Limits().keepalive  # its own, not the default
+    assert 0.9 < loop.time() - begun < 2.5
     await first.close(0.0)
 
 
