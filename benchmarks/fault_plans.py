@@ -22,14 +22,14 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from harnesses.fault_cases import random_fault_case
+from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer
 from harnesses.old_defects import DEFECTS
 
 
-def failure_of(seed: int) -> tuple[str, str | None]:
-    """Return how the case of a seed ended, and what was wrong with that."""
+def failure_of(case: FaultCase) -> tuple[str, str | None]:
+    """Return how a case ended, and what was wrong with that."""
     try:
-        return random_fault_case(seed).verify(), None
+        return case.verify(), None
     except Exception as error:  # noqa: BLE001  # whatever it is, it is what is looked for
         return "failed", f"{type(error).__name__}: {str(error).splitlines()[0][:300]}"
 
@@ -38,6 +38,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--seeds", default="0-999", help="first and last seed: A-B")
     parser.add_argument("--defect", choices=sorted(DEFECTS), help="an old defect to put back")
+    parser.add_argument("--faulty", action="store_true", help="add a faulty worker to each plan")
     parser.add_argument("--out", type=Path, help="JSON-lines file that failures are appended to")
     given = parser.parse_args()
     torch.set_num_threads(1)
@@ -46,13 +47,16 @@ def main() -> None:
     began_s = time.process_time()
     with DEFECTS[given.defect]() if given.defect else nullcontext():
         for seed in range(int(first), int(last or first) + 1):
+            case = random_fault_case(seed)
+            case = with_faulty_peer(case) if given.faulty else case
             if first == last:
-                print(random_fault_case(seed), flush=True)
-            end, wrong = failure_of(seed)
+                print(case, flush=True)
+            end, wrong = failure_of(case)
             ends[end] += 1
             if wrong is not None:
                 again = f"python benchmarks/fault_plans.py --seeds {seed}-{seed}"
                 again += f" --defect {given.defect}" if given.defect else ""
+                again += " --faulty" if given.faulty else ""
                 print(f"{wrong}\n    {again}", flush=True)
                 if given.out:
                     with given.out.open("a", encoding="utf-8") as file:

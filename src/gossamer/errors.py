@@ -9,12 +9,14 @@ GossamerError
 ├── CommError                     a peer or a link failed; the method decides how to continue
 │   ├── LinkFailed                a transfer was lost on the way
 │   │   └── PayloadCorrupt        it arrived, but damaged
-│   │       └── PayloadNotFinite  it holds NaN or infinity
+│   │       ├── PayloadNotFinite  it holds NaN or infinity
+│   │       └── PayloadInvalid    it is not what its receiver expects, such as another shape
 │   ├── PeerLost                  the process at the other end is gone
 │   ├── TimedOut                  nothing came within the deadline
 │   ├── CollectiveFailed          an all-or-nothing collective did not complete
 │   │   └── WorkerFaulty          a worker's messages were invalid
-│   │       └── ResultsDiffer     workers were about to adopt different results of it
+│   │       ├── ResultsDiffer     workers were about to adopt different results of it
+│   │       └── ResultVetoed      one worker alone has voted against the result
 │   └── OutOfSync                 the others have gone on without this worker, which has to rejoin
 ├── SimulationError               the simulated world found something that must not happen
 │   ├── Deadlock                  every task waits and no timer is left
@@ -83,6 +85,10 @@ class PayloadNotFinite(PayloadCorrupt):
     """A payload holds NaN or infinity, for which its sender is to blame."""
 
 
+class PayloadInvalid(PayloadCorrupt):
+    """A payload arrived as it was sent, and has failed the check of its receiver."""
+
+
 class PeerLost(CommError):
     """The process at the other end is gone."""
 
@@ -97,6 +103,8 @@ class CollectiveFailed(CommError):
 
 class WorkerFaulty(CollectiveFailed):
     """An average has failed because of `workers`, not because of the links between them."""
+
+    attempts_max = 3  # that they may spoil before they have to leave
 
     def __init__(self, message: str, workers: tuple[int, ...]) -> None:
         self.workers = workers
@@ -117,6 +125,19 @@ class ResultsDiffer(WorkerFaulty):
             f"{what}: workers hold different results of it, and those that differ are: {names}. "
             f"Where this repeats itself, look for faulty memory or a faulty network card there",
             workers,
+        )
+
+
+class ResultVetoed(WorkerFaulty):
+    """One worker alone has voted against the result of an average."""
+
+    attempts_max = 30  # a link that loses a message now and then causes that too
+
+    def __init__(self, what: str, worker: int) -> None:
+        super().__init__(
+            f"{what}: worker {worker} alone votes against the result, again and again. Check its "
+            f"link, and that it runs the same code as the others",
+            (worker,),
         )
 
 

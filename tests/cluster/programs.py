@@ -35,7 +35,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -58,7 +58,7 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.store import Store
 from gossamer.cluster.syncer import SyncerProcess
 from gossamer.cluster.worker import WorkerProcess
-from gossamer.comm.context import MethodState, Tag
+from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.comm.donation import digest
 from gossamer.errors import GossamerError
 from gossamer.members.context import WorkerContext
@@ -67,10 +67,13 @@ from gossamer.members.plan import KEEPALIVE_S
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.testing.agent import enter_namespace
-from gossamer.testing.damage import DAMAGES, damaging, faulty_from, first_attempt_of
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+
+sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its own folder
+
+from harnesses.damage import DAMAGES, damaging, faulty_from, first_attempt_of
 
 gossamer.cluster.process.LONG_VECTOR = 1000  # so that arithmetic goes beside the network here too
 
@@ -196,6 +199,19 @@ def be_quiet(holds: Holds) -> None:
         return await report(self, standing) if holds.told else False
 
     Client.report = quiet_report  # type: ignore[method-assign,assignment]
+
+
+def return_after(count: int) -> None:
+    """Let the method's loop end after so many rounds."""
+    rounds = WorkerContext.rounds
+
+    async def fewer(self: WorkerContext, state: MethodState) -> AsyncIterator[Round]:
+        async for round_ in rounds(self, state):
+            if round_.index == count:
+                return
+            yield round_
+
+    WorkerContext.rounds = fewer  # type: ignore[method-assign]
 
 
 def make_job(options: dict[str, Any], reach: Callable[[str, int], None]) -> Job:
@@ -388,6 +404,8 @@ def run_program(options: dict[str, Any], address: str) -> None:
             concerns = first_attempt_of(round_index)
             WorkerContext.dispatch = damaging(faulty, DAMAGES[damage], concerns)  # type: ignore[method-assign]
         gossamer.cluster.control.AWAY_PATIENCE_S = options.get("away_patience_s", 600.0)
+        if "returns_after" in options:
+            return_after(options["returns_after"])
         if options.get("quiet"):
             be_quiet(holds)
         run = run_syncer if options["program"] == "syncer" else run_worker

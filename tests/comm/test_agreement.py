@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import DISPUTES_MAX, who_differs
+from gossamer.comm.agreement import who_differs
 from gossamer.comm.checks import checksum
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round, Tag
-from gossamer.errors import RunFailed
+from gossamer.errors import PayloadCorrupt
 from gossamer.measure.settings import Measure
 from gossamer.members.context import WorkerContext
 from gossamer.methods import DiLoCo
 from gossamer.sim.simulate import simulate
 from gossamer.testing import run_workers
-from gossamer.testing.damage import DAMAGES, damaging
 from gossamer.training.problems import TinyMLP
+from harnesses.damage import DAMAGES, damaging
 
 RESULTS, VOTES = 1, 2  # phases of an all-reduce
 Spoil = Callable[[int, Tag], float]  # receiver, tag: what is added to the payload
@@ -77,7 +78,7 @@ def test_who_differs_again_and_again_is_named_and_left_out(
     make_faulty(monkeypatch, 2, RESULTS, spoil)
     outcome = run_workers(4, average)
     rest = [worker for worker in range(4) if worker != left_out]
-    assert [(lost["worker"], lost["cause"]) for lost in outcome.lost] == [(left_out, "error")]
+    assert [(lost["worker"], lost["cause"]) for lost in outcome.lost] == [(left_out, "faulty")]
     assert f"those that differ are: {left_out}." in outcome.lost[0]["reason"]
     assert list(outcome.results) == rest
     if 2 not in rest:
@@ -85,15 +86,34 @@ def test_who_differs_again_and_again_is_named_and_left_out(
         torch.testing.assert_close(outcome.results[rest[0]], exact)
     for worker in rest:
         assert torch.equal(outcome.results[worker], outcome.results[rest[0]])
-    assert outcome.records[rest[0]]["differing_results"] == (DISPUTES_MAX, DISPUTES_MAX)
+    assert outcome.records[rest[0]]["differing_results"] == (3, 3)
 
 
-def test_two_workers_that_never_agree_end_the_run_which_names_both(
+def test_of_two_workers_that_never_agree_one_goes_on_and_both_are_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     make_faulty(monkeypatch, 1, RESULTS, lambda dst, tag: 1e-3)
-    with pytest.raises(RunFailed, match=r"x all-reduce of round 0.* that differ are: 0, 1\."):
-        run_workers(2, average)
+    outcome = run_workers(2, average)
+    assert list(outcome.results) == [0]
+    assert "those that differ are: 0, 1." in outcome.lost[0]["reason"]
+
+
+def test_a_worker_that_alone_never_has_a_result_is_left_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its link damages all means, which is no sender's fault. After 1,000 attempts all ended."""
+    recv = WorkerContext.recv
+
+    async def damaged(ctx: WorkerContext, src: int, tag: Tag, **options: Any) -> Tensor:
+        payload = await recv(ctx, src, tag, **options)
+        if ctx.worker == 1 and tag.phase == RESULTS:
+            raise PayloadCorrupt("the checksum differs")
+        return payload
+
+    monkeypatch.setattr(WorkerContext, "recv", damaged)
+    outcome = run_workers(3, average)
+    assert list(outcome.results) == [0, 2]
+    assert "worker 1 alone votes against the result" in outcome.lost[0]["reason"]
 
 
 def test_a_worker_whose_vector_has_another_length_is_named_and_left_out() -> None:

@@ -31,8 +31,8 @@ from gossamer.members.context import WorkerContext
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.testing import run_workers
-from gossamer.testing.damage import DAMAGES, Damage, damaging, first_attempt_of
 from gossamer.training.problems import TinyMLP
+from harnesses.damage import DAMAGES, Damage, damaging, first_attempt_of
 
 FAULTY = 2
 
@@ -124,6 +124,16 @@ def test_survivors_average_without_the_one_whose_payloads_are_wrong(
         survivors, mixed = results[worker]
         assert survivors == (0, 1, 3)
         torch.testing.assert_close(mixed, exact)
+
+
+def test_survivors_average_without_the_one_that_refuses_all_others() -> None:
+    """With a longer vector it reports all others as lost, so that nobody ever mixed."""
+
+    async def work(ctx: Context, round_: Round) -> tuple[int, ...]:
+        mine = values_of(ctx.worker, 800 if ctx.worker == FAULTY else 400)
+        return await average_survivors(ctx, round_, "x", mine)
+
+    assert run_workers(4, work).results == {0: (0, 1, 3), 1: (0, 1, 3), 2: (2,), 3: (0, 1, 3)}
 
 
 @damages

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass, field
+import math
+import re
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
+from unittest import mock
 
 import torch
 from torch import Tensor
 
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
+from gossamer.members.context import WorkerContext
 from gossamer.methods import DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import (
@@ -28,12 +32,15 @@ from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import Quadratic
 from gossamer.training.settings import Training
+from harnesses.damage import FAULTS, faulty_from
 from harnesses.draws import Draw
 
 INNER_STEPS, STEP_S, SLOWEST = 2, 1.0, 3.0
 DEADLINES_PER_FAULT = 4
 """What a fault may cost at most, in deadlines, while somebody can go on: up to two until the worker
 to leave out is known, and one in each of the two rounds that were planned with it."""
+FAULTY_DEADLINES = 6  # until the coordinator knows that a worker is mislabelling, and not slow
+MIX_DEADLINES = 3  # that a round of gossip may wait for a peer: contribution, report, second mix
 
 METHODS: tuple[Method, ...] = (
     DiLoCo(inner_steps=INNER_STEPS),
@@ -59,6 +66,15 @@ class Steps(Quadratic):
         return super().train_batch(worker, step)
 
 
+class FaultyPeer(NamedTuple):
+    """A worker that has one of `FAULTS` in the rounds from `first` to `last`."""
+
+    worker: int
+    fault: str
+    first: int
+    last: float
+
+
 @dataclass(frozen=True)
 class FaultCase:
     """One run: a method, a simulated world and its faults."""
@@ -71,6 +87,7 @@ class FaultCase:
     latency_s: float
     faults: Faults
     spans_s: tuple[float, ...] = field(repr=False)  # of all faults but slow phases
+    faulty: FaultyPeer | None = None
 
     @property
     def longest_s(self) -> float:
@@ -89,10 +106,18 @@ class FaultCase:
         if self._reduces_all and len(self._struck) < self.workers:
             most_s = DEADLINES_PER_FAULT * self.deadline_s
         costs_s = [min(span_s, most_s) + self.deadline_s for span_s in self.spans_s]
+        if self.faulty is not None:  # it is left out twice, or waited for in each mix
+            costs_s += [2 * FAULTY_DEADLINES * self.deadline_s] if self._reduces_all else []
+            round_s += 0.0 if self._reduces_all else MIX_DEADLINES * self.deadline_s
         return self.rounds * round_s + slow_s + alone_s + sum(costs_s)
 
     def run(self, task: Steps) -> SimulationResult:
         """Run it. Raises `RunFailed` where all workers are lost."""
+        dispatch = WorkerContext.dispatch if self.faulty is None else faulty_from(*self.faulty)
+        with mock.patch.object(WorkerContext, "dispatch", dispatch):
+            return self._simulate(task)
+
+    def _simulate(self, task: Steps) -> SimulationResult:
         return simulate(
             method=self.method,
             task=task,
@@ -130,9 +155,11 @@ class FaultCase:
             elif event["kind"] == "resumed":
                 index = event["round"]
                 check(index >= newest - 1, f"went back from round {newest} to round {index}")
-        lost = {event["worker"] for event in result.history if event["kind"] == "lost"}
+        losses = [event for event in result.history if event["kind"] == "lost"]
+        lost = {loss["worker"] for loss in losses}
         if not (self.faults.partitions or self.faults.broken_paths):
-            innocent = lost - self._struck
+            blamed = {loss["worker"] for loss in losses if not self._is_known_gap(loss, task)}
+            innocent = blamed - self._struck
             if any(restart.loses_store for restart in self.faults.coordinator_restarts):
                 innocent -= {
                     *result.workers
@@ -149,7 +176,18 @@ class FaultCase:
         """The workers that have a fault of their own."""
         faults = self.faults
         own = [*faults.crashes, *faults.hangs, *faults.stuck, *faults.outages]
-        return {worker for fault in own for worker in fault.places()}
+        struck = {worker for fault in own for worker in fault.places()}
+        return struck if self.faulty is None else struck | {self.faulty.worker}
+
+    def _is_known_gap(self, loss: dict[str, Any], task: Steps) -> bool:
+        """Return whether a faulty peer has caused a loss in a way that ARCHITECTURE.md lists."""
+        fault = "" if self.faulty is None else self.faulty.fault
+        if not self._reduces_all:
+            return fault == "an earlier round"
+        if fault == "other means":  # and no third worker to decide
+            return re.search(r"that differ are: \d, \d\.", loss["reason"]) is not None
+        is_last = self.rounds * INNER_STEPS - 1 in task.done[loss["worker"]]
+        return fault.startswith("votes") and is_last and loss["cause"] == "out_of_sync"
 
     @property
     def _reduces_all(self) -> bool:
@@ -189,6 +227,14 @@ def random_fault_case(seed: int) -> FaultCase:
         seed, method, workers, rounds, deadline_s, draw.choice([0.0, 0.01, 0.3]),
         Faults(**drawn), tuple(spans_s),
     )  # fmt: skip
+
+
+def with_faulty_peer(case: FaultCase) -> FaultCase:
+    """Return a case with a faulty worker beside its other faults."""
+    draw = Draw("faulty peer", case.seed)
+    worker, first = draw.randint(0, case.workers - 1), draw.randint(0, case.rounds - 1)
+    peer = FaultyPeer(worker, draw.choice(list(FAULTS)), first, draw.choice([first, math.inf]))
+    return replace(case, faulty=peer)
 
 
 class _Hit(NamedTuple):

@@ -7,6 +7,7 @@ Damaged files and signals are tested where they occur (`test_checkpoints.py`, `t
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -19,10 +20,13 @@ from test_scenarios import ROUND_S, RUN, simulated
 from gossamer.errors import RunFailed
 from gossamer.members.context import WorkerContext
 from gossamer.members.membership import Membership
+from gossamer.methods import DiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
-from gossamer.testing.damage import DAMAGES, damaging, faulty_from, first_attempt_of
+from gossamer.training.problems import TinyMLP
+from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of
+from harnesses.fault_cases import FaultCase, FaultyPeer
 
 Start = Callable[..., Cluster]
 NOBODY_HAS_IT = "none of workers 0, 1, 2 has a checkpoint"
@@ -139,6 +143,42 @@ def test_a_peer_whose_votes_are_malformed_is_outvoted(
         assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
 
 
+@pytest.mark.parametrize("codec", ["none", "bf16"])
+@pytest.mark.parametrize(("workers", "faulty"), [(2, 1), (3, 0)])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_simulated_faulty_peer_costs_no_other_worker_its_place_or_a_step(
+    fault: str, workers: int, faulty: int, codec: str
+) -> None:
+    method, peer = DiLoCo(inner_steps=2, codec=codec), FaultyPeer(faulty, fault, 2, math.inf)
+    FaultCase(0, method, workers, 10, 8.0, 0.01, Faults(), (), peer).verify()
+
+
+def test_a_method_that_returns_early_has_not_finished_between_processes(cluster: Start) -> None:
+    """Only the simulator knew that rule: the run was reported as complete."""
+    run = cluster(**{**RUN, "workers": 1, "rounds": 4})
+    run.start_all(returns_after=2)
+    assert "returned after 2 of 4 rounds" in run.workers[0].wait("error")["message"]
+
+
+@pytest.mark.parametrize("workers", [2, 3])
+def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, workers: int) -> None:
+    """It notices nothing. The others believed it, left the round, and it trained alone."""
+    run = cluster(**{**RUN, "workers": workers, "rounds": 4, "deadline_s": 60.0})
+    run.start_all(lasting_fault=(0, "votes against", 2))
+    assert "between worker 0 and" in run.coordinator.wait("lost", cause="faulty")["reason"]
+    for process in run.others(0):
+        assert process.wait("end")["summary"]["rounds_completed"] == 4
+        assert not process.find("out_of_sync")
+
+
+def test_a_process_that_mixes_without_a_faulty_peer_says_so_once(cluster: Start) -> None:
+    run = cluster(**{**RUN, "method": "LocalM1M2", "workers": 2, "rounds": 4, "deadline_s": 60.0})
+    run.start_all(lasting_fault=(1, "one value too many", 1))
+    assert run.workers[0].wait("end")["summary"]["records"]["invalid_messages"]["count"] > 1
+    (warning,) = run.workers[0].find("warning")
+    assert "a message of worker 1 is left out: torch.float32 of shape" in warning["message"]
+
+
 @pytest.mark.parametrize("faulty", [0, 2])
 def test_a_simulated_peer_whose_messages_never_fit_is_left_out_and_ends_the_second_time(
     monkeypatch: pytest.MonkeyPatch, faulty: int
@@ -147,7 +187,7 @@ def test_a_simulated_peer_whose_messages_never_fit_is_left_out_and_ends_the_seco
     monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(faulty, "an earlier round", 2))
     result = simulated(Faults(), rounds=20)
     losses = [(e["worker"], e["cause"]) for e in result.history if e["kind"] == "lost"]
-    assert losses == [(faulty, "unheard"), (faulty, "unheard"), (faulty, "error")]
+    assert losses == [(faulty, "faulty"), (faulty, "faulty"), (faulty, "error")]
     assert result.workers == tuple(worker for worker in range(3) if worker != faulty)
 
 
@@ -162,16 +202,17 @@ def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
         reassign(*args)
 
     monkeypatch.setattr(Membership, "reassign", counted)
-    monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(1, "a later round", 1))
-    job = make_job({**RUN, "workers": 2, "rounds": 12}, lambda point, round_index: None)
-    simulate(method=job.method, task=job.task, training=job.training, timing=Timing(step_time=0.5))
+    dispatch = damaging(0, DAMAGES["another dtype"], lambda tag: tag.kind == "join")
+    monkeypatch.setattr(WorkerContext, "dispatch", dispatch)
+    faults = Faults(crashes=[CrashAt(worker=1, start=1, return_after=1)])
+    simulate(method=DiLoCo(inner_steps=2), task=TinyMLP(), workers=2, rounds=12, faults=faults)
     assert next(calls) > 1
 
 
 def test_a_process_whose_messages_never_fit_is_left_out(cluster: Start) -> None:
     run = cluster(**{**RUN, "deadline_s": 2.0})
     run.start_all(lasting_fault=(1, "an earlier round", 2))
-    assert "in vain" in run.coordinator.wait("lost", worker=1, cause="unheard")["reason"]
+    assert "in vain" in run.coordinator.wait("lost", worker=1, cause="faulty")["reason"]
     for process in run.others(1):
         process.wait("boundary", round=3)
 

@@ -43,6 +43,7 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
+from gossamer.members.seats import CHECKPOINTS_KEPT, checkpoints_to_offer
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -150,11 +151,8 @@ class Checkpoints:
     def offer(self) -> Offer:
         """Return the undamaged ones of the newest generation."""
         found = {number: self._documents[number] or {} for number in self.numbers()}
-        if not found:
-            return Offer()
-        newest = max(document["generation"] for document in found.values())
-        numbers = tuple(n for n, document in found.items() if document["generation"] == newest)
-        return Offer(found[numbers[-1]]["run_id"], newest, numbers)
+        newest, numbers = checkpoints_to_offer({n: d["generation"] for n, d in found.items()})
+        return Offer(found[numbers[-1]]["run_id"] if numbers else None, newest, numbers)
 
     def _folder(self, number: int) -> Path:
         return self.root / f"{self.stem}{number:0{self.digits}d}"
@@ -275,8 +273,7 @@ class Checkpoints:
 class WorkerCheckpoints(Checkpoints):
     """The checkpoints of one worker, by completed rounds."""
 
-    stem, digits, file = "round-", 6, "worker.safetensors"
-    kept = 3  # workers may be a round or two apart, and resume from one that all have
+    stem, digits, file, kept = "round-", 6, "worker.safetensors", CHECKPOINTS_KEPT
 
     def save(self, replica: Replica, state: MethodState) -> Path:
         """Write the boundary before round `state.rounds_completed`.

@@ -17,7 +17,7 @@ import random
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -34,6 +34,7 @@ from gossamer.members.messages import (
     DismissRequest,
     JoinReply,
     JoinRequest,
+    LeaveCause,
     LeaveRequest,
     MalformedMessage,
     Message,
@@ -282,13 +283,7 @@ class Client:
         request = ReassignRequest(**self._identity(), joiner=joiner, attempt=attempt, reason=reason)
         return await self._persist("Reassign", request, View, idle=True)
 
-    async def leave(
-        self,
-        cause: Literal["finished", "drained", "stopped", "error", "out_of_sync"],
-        reason: str,
-        *,
-        timeout_s: float = 2.0,
-    ) -> bool:
+    async def leave(self, cause: LeaveCause, reason: str, *, timeout_s: float = 2.0) -> bool:
         """Tell the coordinator that this process leaves; return whether it has heard it.
 
         Raises `OutOfSync` if this process was given up before.

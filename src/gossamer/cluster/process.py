@@ -198,15 +198,11 @@ class Process(Participant):
                 else:
                     await self._client.leave("stopped", "stopped by its user")
             raise
-        except Interrupted as error:  # dismissed
-            with suppress(OutOfSync):
-                await self._client.leave("drained" if self._in_method else "stopped", str(error))
-            raise
         except OtherRun:  # whose coordinator knows nothing of this process
             raise
-        except BaseException as error:  # training that diverged, a full disk, the user's own code
+        except BaseException as error:  # a dismissal, divergence, a full disk, the user's own code
             with suppress(OutOfSync):
-                await self._client.leave("error", str(error) or type(error).__name__)
+                await self._client.leave(self.cause_of(error), str(error) or type(error).__name__)
             raise
         finally:
             for task in tasks:
@@ -489,7 +485,8 @@ class Process(Participant):
             boundary=self._boundary,
             progress=self.progress,
             ledger=self.progress.ledger,
-            passed=self.progress.at_boundary.set,
+            report=self.progress.report_now.set,
+            warn=self._warn,
             num_syncers=job.method.num_syncers,
             connected=lambda: self._newest_view().running_workers(),
             joining=lambda: self._newest_view().joining_workers(),

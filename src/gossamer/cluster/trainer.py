@@ -44,7 +44,7 @@ class ProcessProgress(Progress):
     """The work of a process since it began; read by reports and by the summary."""
 
     began_s: float | None = None  # when it had a state for the first time
-    at_boundary: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
+    report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began

@@ -23,9 +23,8 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import shared_tensors
-from gossamer.errors import ConfigError, Interrupted, OutOfSync
+from gossamer.errors import ConfigError, OutOfSync
 from gossamer.members.context import WorkerContext
-from gossamer.members.dismissal import is_dismissed
 from gossamer.members.donor import Donor
 from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
 from gossamer.members.worker import Worker
@@ -158,8 +157,8 @@ class WorkerProcess(Process, Worker):
             await asyncio.sleep(REPORT_PAUSE_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._report_every_s):
-                    await progress.at_boundary.wait()
-            progress.at_boundary.clear()
+                    await progress.report_now.wait()
+            progress.report_now.clear()
             self._tell_cut_off()
             moved = self._transport.counters.bytes_sent + self._transport.counters.bytes_received
             standing = Standing(
@@ -299,8 +298,7 @@ class WorkerProcess(Process, Worker):
             if self._entered.start == "donor" and self._entered.round == index:
                 await self._save(state)  # its donor is lost, and nobody else may have this state
             raise
-        every = self.job.checkpoint_every
-        is_last = index < ctx.num_rounds and is_dismissed(self._newest_view(), self.place, index)
+        every, is_last = self.job.checkpoint_every, self._is_last(state)
         due = is_last or (every and index % every == 0)
         snapshot = None
         if index and due:
@@ -324,9 +322,7 @@ class WorkerProcess(Process, Worker):
             self._writing = asyncio.create_task(self._write_behind(snapshot, told), name="saving")
         self._passed_s = time.monotonic()
         if is_last:
-            await self._donor.finish()
-            await self._transport.settled()
-            done = Interrupted(f"ended in order after {index} rounds")
+            done = await self._end_in_order(state)
             if self._checkpoints is not None:
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done

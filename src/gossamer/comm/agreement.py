@@ -19,9 +19,15 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, Round
 from gossamer.comm.ledger import BALLOT
-from gossamer.errors import CollectiveFailed, CommError, ResultsDiffer, WorkerFaulty
-
-DISPUTES_MAX = 3  # attempts that a faulty worker may spoil before it has to leave
+from gossamer.errors import (
+    CollectiveFailed,
+    LinkFailed,
+    PeerLost,
+    ResultsDiffer,
+    ResultVetoed,
+    TimedOut,
+    WorkerFaulty,
+)
 
 NO = 0
 """The digest of a worker that holds no complete result."""
@@ -67,6 +73,14 @@ def ballot_of(
     return torch.tensor(digests, dtype=BALLOT)
 
 
+def agrees(vote: Tensor, own: Tensor, flag: Flag | None) -> bool:
+    """Return whether a vote is well-formed, and has the digests of this worker's own."""
+    if flag is None:
+        return vote.tolist() == own.tolist()
+    *digests, raised = vote.tolist()
+    return digests == own.tolist()[:-1] and raised in (0, _RAISED)
+
+
 def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | None) -> None:
     """Raise `CollectiveFailed` unless all workers have voted for one result.
 
@@ -75,8 +89,8 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
         ballots: by worker, in order; None: not heard.
         flag: this worker's; set if the result holds and any vote has it set.
 
-    Raises `ResultsDiffer` where all have a result, and not the same, and `WorkerFaulty` where a
-    vote tells of invalid messages.
+    Raises `ResultsDiffer` where all have a result, and not the same; `WorkerFaulty` where a vote
+    tells of invalid messages; and `ResultVetoed` where all are heard and only one has no result.
     """
     heard = {worker: ballot for worker, ballot in ballots.items() if ballot is not None}
     votes = {worker: tuple(ballot.tolist()) for worker, ballot in heard.items()}
@@ -84,8 +98,11 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
     if flag is not None:
         flags = {vote[-1] for vote in votes.values()}
         votes = {worker: vote[:-1] for worker, vote in votes.items() if vote[-1] in (0, _RAISED)}
-    if len(votes) < len(ballots) or any(NO in vote for vote in votes.values()):
+    against = [worker for worker, vote in votes.items() if NO in vote]
+    if len(votes) < len(ballots) or against:
         _check_complaints(what, list(ballots), votes)
+        if len(votes) == len(ballots) and len(against) == 1:
+            raise ResultVetoed(what, against[0])
         raise CollectiveFailed(what)
     if differing := who_differs(votes):
         raise ResultsDiffer(what, differing)
@@ -123,36 +140,40 @@ def _check_complaints(
 
 
 class Disputes:
-    """The failed attempts at one average that a worker is to blame for.
+    """The failed attempts at one average, and the workers that are to blame for them.
 
     Attributes:
-        may_be_behind: a peer that sends messages of a later round is believed to be there. That
-            cannot be before this worker has voted for a result, unless it was left out.
+        may_be_ahead: peers that are believed if they send messages of a later round. Such a peer
+            has had this worker's vote for a result, and has not voted against that result itself.
     """
 
     def __init__(self) -> None:
-        # By epoch, as a faulty worker may have left since, and by the senders that are blamed.
-        self._counts: Counter[tuple[int, tuple[int, ...]]] = Counter()
-        self.may_be_behind = False
+        # By epoch, as a faulty worker may have left since, and by what is held against whom.
+        self._counts: Counter[tuple[int, type, tuple[int, ...]]] = Counter()
+        self.may_be_ahead: set[int] = set()  # membership tests only
 
     async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
         """Take note of a failed attempt with the members of `round_`.
 
-        After `DISPUTES_MAX` of them the faulty worker raises the error, and the others wait until
-        it has left. After twice as many all raise it, as nobody would ever go on.
+        When faulty workers have spoilt too many, they raise the error. The others blame them, and
+        wait for a deadline or until one has left. Where all are blamed, the coordinator chooses.
         """
         if not isinstance(error, WorkerFaulty):
             return
         differ = isinstance(error, ResultsDiffer)
-        dispute = round_.members.epoch, () if differ else error.workers
-        ctx.record("differing_results" if differ else "invalid_messages", 1.0)
+        if differ:
+            ctx.record("differing_results", 1.0)
+        dispute = round_.members.epoch, type(error), () if differ else error.workers
         self._counts[dispute] += 1
-        if self._counts[dispute] >= DISPUTES_MAX * (1 if ctx.worker in error.workers else 2):
+        if self._counts[dispute] % error.attempts_max:
+            return
+        if ctx.worker in error.workers and error.workers != round_.members.workers:
             raise error
-        if self._counts[dispute] == DISPUTES_MAX and not differ:
-            with suppress(CommError):  # nothing is sent: the wait ends when that worker is gone
-                await ctx.recv(error.workers[0], round_.tag("farewell"))
-            self.may_be_behind = True
+        ctx.blame(error)
+        last = max(worker for worker in error.workers if worker != ctx.worker)
+        # Nothing is sent: the wait ends when that worker is gone, with `OutOfSync` if it finished.
+        with suppress(LinkFailed, PeerLost, TimedOut):
+            await ctx.recv(last, round_.tag("farewell"))
 
 
 def who_differs(votes: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:

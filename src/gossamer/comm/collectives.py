@@ -19,7 +19,7 @@ take what that decodes to, the owner as well, so that all hold the same bits.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,7 +27,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import Disputes, Flag, ballot_of, check_votes, digest_of
+from gossamer.comm.agreement import Disputes, Flag, agrees, ballot_of, check_votes, digest_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined
 from gossamer.comm.context import Context, Round, Transfer
@@ -41,6 +41,7 @@ from gossamer.errors import (
     CommError,
     OutOfSync,
     PayloadCorrupt,
+    PayloadInvalid,
     PayloadNotFinite,
     TimedOut,
 )
@@ -55,7 +56,7 @@ class _Missed:
 
     late: set[int] = field(default_factory=set)  # have let a deadline pass
     invalid: set[int] = field(default_factory=set)  # have sent something else than was due
-    gone_on: OutOfSync | None = None  # one of these seems to be in a later round
+    gone_on: dict[int, OutOfSync] = field(default_factory=dict)  # seem to be in a later round
 
 
 async def all_reduce_until_complete(
@@ -155,15 +156,16 @@ async def all_reduce_mean(
     intact, checksums = attempt.is_intact, attempt.checksums
     invalid = [worker in missed.invalid for worker in members]
     ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
-    disputes.may_be_behind |= intact
     votes = await _vote(
-        ctx, tag._replace(phase=2), members, ballot, missed, may_be_behind=disputes.may_be_behind
+        ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=disputes.may_be_ahead
     )
-    # The sender of a malformed vote goes on, so a majority must too; but not without its flag.
-    is_minority = intact and flag is None and 0 < 2 * len(missed.invalid) < len(members)
-    if is_minority and all(v is None or v.tolist() == ballot.tolist() for v in votes.values()):
-        ctx.record("invalid_messages", 1.0)
-        votes.update(dict.fromkeys(missed.invalid, ballot))
+    if intact:
+        malformed = missed.invalid  # all that came before the votes was valid
+        against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
+        disputes.may_be_ahead |= {*members} - against - malformed
+        # The sender of a malformed vote goes on, so the others must too; but not without its flag.
+        if flag is None and not against and 2 * len(malformed) <= len(members):
+            votes.update(dict.fromkeys(malformed, ballot))
     try:
         what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
         check_votes(what, votes, flag)
@@ -254,21 +256,21 @@ async def _vote(
     ballot: Tensor,
     missed: _Missed,
     *,
-    may_be_behind: bool,
+    may_be_ahead: Container[int],
 ) -> dict[int, Tensor | None]:
     """Send this worker's vote, and return all votes by worker; None for one that was not heard.
 
-    Raises `OutOfSync` where a peer has gone on: it had heard all votes of an earlier attempt, and
-    this worker had not. If that cannot be, and most workers are still here, the peer is at fault.
+    Raises `OutOfSync` where one of `may_be_ahead` has gone on, or most workers have. Any other peer
+    that seems to have gone on is at fault.
     """
     peers = [w for w in workers if w != ctx.worker]
     for peer in peers:
         ctx.send(peer, tag, ballot, CONTROL)
     form = dict.fromkeys(peers, AS_IS.of(ballot))
-    heard = await _receive_all(ctx, tag, peers, form, missed=missed, together=may_be_behind)
+    heard = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
     heard[ctx.worker] = ballot
-    if missed.gone_on is not None and 2 * len(heard) <= len(workers):
-        raise missed.gone_on
+    if 2 * len(missed.gone_on) > len(workers):
+        raise missed.gone_on.popitem()[1]
     return {worker: heard.get(worker) for worker in workers}
 
 
@@ -392,7 +394,7 @@ async def _receive_all(
     transfers: Mapping[int, Transfer] | None = None,
     *,
     missed: _Missed | None = None,
-    together: bool = False,
+    believed: Container[int] = (),
 ) -> dict[int, Tensor]:
     """Return what comes from `peers`; those whose message is lost, damaged or late are left out.
 
@@ -402,8 +404,7 @@ async def _receive_all(
         chunks: what each one's payload is written as.
         transfers: my own to these peers, given up where nothing comes in return.
         missed: of earlier messages of this attempt; added to.
-        together: raise `OutOfSync` where a peer has gone on without this worker, in place of
-            leaving it out.
+        believed: raise `OutOfSync` where one of these has gone on, in place of leaving it out.
     """
     received: dict[int, Tensor] = {}
     missed = missed or _Missed()
@@ -411,20 +412,18 @@ async def _receive_all(
     for peer in peers:
         left = 0.0 if peer in missed.late else until - ctx.now()
         timeout = max(left, ctx.deadline * LAST_LOOK)
-        payload = None
         try:
-            payload = await ctx.recv(peer, tag, timeout=timeout)
-            received[peer] = await ctx.compute(chunks[peer].read, payload)
+            received[peer] = await ctx.recv(peer, tag, timeout=timeout, read=chunks[peer].read)
         except CommError as error:
             if isinstance(error, OutOfSync):
-                if together:
+                if peer in believed:
                     raise
-                missed.gone_on = error
+                missed.gone_on[peer] = error
             # Contributions only: a mean may overflow without any fault of its owner.
             is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
             if isinstance(error, TimedOut):
                 missed.late.add(peer)
-            elif payload is not None or is_nan or isinstance(error, OutOfSync):  # no link does that
+            elif is_nan or isinstance(error, PayloadInvalid | OutOfSync):  # no link does that
                 missed.invalid.add(peer)
             # A faulty peer shall hear me, or it would report me as lost to all.
             if transfers is not None and not isinstance(error, PayloadCorrupt | OutOfSync):
@@ -439,15 +438,19 @@ async def _agree_on_survivors(
     allowed: tuple[int, ...],
     contributions: dict[int, Tensor],
 ) -> tuple[int, ...]:
-    """Return the workers whose contributions all have received; each reports its own list."""
+    """Return the workers whose contributions all have received; each reports its own list.
+
+    A worker that has received none is left out itself: otherwise it would leave out all others.
+    """
     mine = torch.tensor([worker in contributions for worker in workers], dtype=torch.uint8)
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)
     form = dict.fromkeys(peers, AS_IS.of(mine))
     reports = {ctx.worker: mine, **await _receive_all(ctx, tag, peers, form)}
-    agreed = map(all, zip(*(report.tolist() for report in reports.values()), strict=True))
-    return tuple(w for w, heard in zip(workers, agreed, strict=True) if heard and w in reports)
+    lists = {w: heard for w, report in reports.items() if sum(heard := report.tolist()) > 1}
+    agreed = map(all, zip(*lists.values(), strict=True))
+    return tuple(w for w, heard in zip(workers, agreed, strict=False) if heard and w in lists)
 
 
 async def _share_results(

@@ -20,6 +20,7 @@ from torch import Tensor
 from gossamer.comm.ledger import own_bytes
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.errors import WorkerFaulty
 
 if TYPE_CHECKING:
     from gossamer.comm.coding import Encoding
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Read = Callable[[Tensor], Tensor]
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,12 +212,22 @@ class Context(Outlet, Protocol):
     def refresh_members(self, round_: Round) -> Round:
         """Return the same round with the workers that are alive now; for retries after a loss."""
 
-    async def recv(self, src: int, tag: Tag, *, timeout: float | None = None) -> Tensor:
-        """Receive one message, on the device of `replica`. `timeout` in seconds, else `deadline`.
+    async def recv(
+        self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
+    ) -> Tensor:
+        """Receive one message, on the device of `replica`.
+
+        Args:
+            timeout: in seconds; None: `deadline`.
+            read: checks and decodes the payload, as `compute` does. If it raises `PayloadCorrupt`,
+                the user is told of the sender, and this raises `PayloadInvalid`.
 
         Raises `LinkFailed`, `PayloadCorrupt`, `PeerLost`, `TimedOut`, or `OutOfSync` where the
         sender has gone on to a later round or step and will never send it.
         """
+
+    def blame(self, error: WorkerFaulty) -> None:
+        """Ask the coordinator to remove the workers that keep this round from being completed."""
 
     async def train(self, num_steps: int) -> TrainReport:
         """Do inner steps on `replica`. Other tasks of this worker make progress meanwhile.

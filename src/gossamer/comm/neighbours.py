@@ -63,7 +63,7 @@ async def _received(
     Then `transfer`, what is sent to the peer, is given up.
     """
     try:
-        return await ctx.compute(mine.of_peer, await ctx.recv(peer, tag))
+        return await ctx.recv(peer, tag, read=mine.of_peer)
     except CommError:
         transfer.cancel()
         return None

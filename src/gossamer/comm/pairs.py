@@ -55,7 +55,7 @@ async def partners_values(
     tag = round_.tag(kind)
     transfer = ctx.send(partner, tag, mine.payload)
     try:
-        theirs = await ctx.compute(mine.of_peer, await ctx.recv(partner, tag))
+        theirs = await ctx.recv(partner, tag, read=mine.of_peer)
         await transfer.delivered()
     except CommError:
         transfer.cancel()

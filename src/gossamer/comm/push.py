@@ -48,7 +48,7 @@ async def push_shares(
     for peer in senders:
         timeout = max(until - ctx.now(), ctx.deadline * LAST_LOOK)
         try:
-            theirs = await ctx.compute(share.decode, await ctx.recv(peer, tag, timeout=timeout))
+            theirs = await ctx.recv(peer, tag, timeout=timeout, read=share.decode)
             await ctx.compute(mass.add_, theirs)
         except CommError:
             ctx.record("shares_missed", 1.0)

@@ -24,17 +24,25 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
-from gossamer.comm.context import MethodState, Outgoing, Outlet, Round, TrainReport, Transfer
+from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.transport import Transport
-from gossamer.errors import CommError, PeerLost, TimedOut
+from gossamer.errors import (
+    CommError,
+    PayloadCorrupt,
+    PayloadInvalid,
+    PayloadNotFinite,
+    PeerLost,
+    TimedOut,
+    WorkerFaulty,
+)
 from gossamer.members.activity import Activity
 from gossamer.members.course import Course
 from gossamer.members.log import MemberLog
-from gossamer.members.messages import PEERS_SHOWN
+from gossamer.members.messages import PEERS_SHOWN, Blame
 from gossamer.seeding import torch_stream
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.replica import Replica
@@ -62,11 +70,14 @@ class Progress(Activity):
     def __post_init__(self) -> None:
         super().__init__()
         self.in_vain_s: dict[int, float] = {}  # by peer: timeouts since its last message
+        self.blame: Blame | None = None  # in this round
 
     def of_waiting(self) -> dict[str, Any]:
         """Return the fields of a report that describe the waits for peers."""
-        in_vain_s = tuple(self.in_vain_s.items())[:PEERS_SHOWN]
-        return {"waiting": self.is_waiting, "repeats": self.repeats, "in_vain_s": in_vain_s}
+        return {
+            "waiting": self.is_waiting, "repeats": self.repeats, "blame": self.blame,
+            "in_vain_s": tuple(self.in_vain_s.items())[:PEERS_SHOWN],
+        }  # fmt: skip
 
     @property
     def is_waiting(self) -> bool:
@@ -146,7 +157,8 @@ class WorkerContext(Outlet, Mail):
         worker: its place: workers first, syncers after them, and then workers that came later.
         members: gives the newest membership log that this worker has been told of.
         boundary: called at every round boundary with this context and the method's state.
-        passed: called when a worker has passed a boundary and begun the round.
+        report: reports to the coordinator at once, as after each boundary.
+        warn: tells the user of something that the run goes on with.
         recorded: called with each metric: round, name and value.
         num_syncers: places after the workers' that gather and hand out.
         connected: gives the workers that take part, as far as is known.
@@ -179,7 +191,8 @@ class WorkerContext(Outlet, Mail):
         boundary: Callable[[WorkerContext, MethodState], Awaitable[None]],
         progress: Progress,
         ledger: Ledger,
-        passed: Callable[[], None] = lambda: None,
+        report: Callable[[], None] = lambda: None,
+        warn: Callable[[str], None] = lambda message: None,
         recorded: Callable[[int, str, float], None] = lambda round_index, name, value: None,
         num_syncers: int = 0,
         connected: Callable[[], tuple[int, ...]] = tuple,
@@ -195,7 +208,8 @@ class WorkerContext(Outlet, Mail):
         self.norm_ratio_max, self.tokens = norm_ratio_max, training.tokens
         self.cuts_averages, self._settings = cuts_averages, training
         self._trainer, self._carrier, self._beside = trainer, carrier, beside
-        self._members, self._boundary, self._passed = members, boundary, passed
+        self._members, self._boundary, self._report = members, boundary, report
+        self._warn, self._warned_of = warn, set[int]()
         self.progress, self._ledger, self._recorded = progress, ledger, recorded
         self._connected, self._joining = connected, joining
         self._present_syncers = present_syncers
@@ -288,7 +302,9 @@ class WorkerContext(Outlet, Mail):
         self.progress.sent_to.add(message.dst)
         self._ledger.add(round_index, message.tag.kind, self.worker, message.dst, weight)
 
-    async def recv(self, src: int, tag: Tag, *, timeout: float | None = None) -> Tensor:
+    async def recv(
+        self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
+    ) -> Tensor:
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
         progress.repeats |= tag.attempt > 0
         with progress.during("waits"):
@@ -301,10 +317,31 @@ class WorkerContext(Outlet, Mail):
                 progress.failed_transfers += 1
                 if isinstance(error, TimedOut) and progress.repeats and wait_s < math.inf:
                     progress.in_vain_s[src] = progress.in_vain_s.get(src, 0.0) + wait_s
+                elif isinstance(error, PayloadNotFinite):
+                    self._note_invalid(src, error)
                 raise
             progress.counter += 1
             progress.in_vain_s.pop(src, None)
-            return to_device(payload, self.replica.parameters.device)
+            payload = to_device(payload, self.replica.parameters.device)
+        try:
+            return payload if read is None else await self.compute(read, payload)
+        except PayloadCorrupt as error:
+            self._note_invalid(src, error)
+            raise PayloadInvalid(str(error)) from None
+
+    def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
+        """Count an invalid message; warn of a peer's first, as most methods go on without it."""
+        self.record("invalid_messages", 1.0)
+        if src not in self._warned_of:
+            self._warned_of.add(src)
+            self._warn(
+                f"a message of worker {src} is left out: {error}. If that goes on, check that both "
+                f"run the same code, and look for faulty memory"
+            )
+
+    def blame(self, error: WorkerFaulty) -> None:
+        self.progress.blame = Blame(workers=error.workers[:PEERS_SHOWN], reason=str(error))
+        self._report()
 
     async def _received(self, src: int, tag: Tag, wait_s: float) -> Tensor:
         if self._members().is_forsaken(src, tag):
@@ -394,12 +431,12 @@ class WorkerContext(Outlet, Mail):
         self.round_activity = progress.end_round()
         progress.counter += 1
         progress.rounds_completed, progress.repeats = state.rounds_completed, False
-        progress.in_vain_s.clear()
+        progress.in_vain_s, progress.blame = {}, None
         self._carrier.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
         if state.rounds_completed < self.num_rounds:
             progress.round_started = state.rounds_completed
-        self._passed()
+        self._report()
 
     async def _pass_boundary(self, state: MethodState) -> None:
         if self.course is None:

@@ -14,7 +14,8 @@ The rules:
   longer. If all wait for each other, one of them has to leave.
 - Two workers that cannot reach each other block an average over all. One of them has to leave, and
   comes back when they can (`standstill`).
-- A worker with mislabelled messages blocks it too, and has to leave after a few deadlines.
+- A faulty worker blocks it too. It has to leave when most others blame it, or have waited for its
+  messages for a few deadlines.
 - If a connection is lost, the coordinator dials the worker. If nothing listens there, the worker is
   lost at once; if there is no answer, it is lost as soon as an average waits for it.
 - The only worker with the state of the run is never given up, as the others could not continue.
@@ -214,6 +215,11 @@ class Membership:
             seat.stride = math.ceil(rounds * every_s / max(every_s, since_s))
         self._completed(seat, report.round_started, report.rounds_completed, now_s)
         note_waits(self.seats, seat, report.in_vain_s)
+        # One that is dismissed, and has not heard of it, takes the others for faulty.
+        is_member = seat.worker in self.log.of_round(max(0, seat.round_started))
+        seat.blame = report.blame if is_member else None
+        if seat.blame is not None:
+            self._leave_one_out(now_s)
         self._advance(now_s)
 
     def reassign(self, request: ReassignRequest, now_s: float) -> None:
@@ -266,8 +272,7 @@ class Membership:
                 reason = overdue(seat, now_s, self.plan, self._pace_of(seat))
                 if reason is not None and not is_irreplaceable(self.seats, seat):
                     self._lose(seat, "hang", reason, now_s)
-            if not self.plan.num_syncers:  # beside syncers nobody needs another worker
-                self._leave_one_out(now_s)
+            self._leave_one_out(now_s)
         self._advance(now_s)
 
     def take_pings(self) -> list[Ping]:
@@ -323,6 +328,8 @@ class Membership:
 
     def _leave_one_out(self, now_s: float) -> None:
         """Give one worker up if a round cannot be completed with it."""
+        if self.plan.num_syncers:  # beside syncers nobody needs another worker
+            return
         left_out = to_leave_out(self.seats, now_s, self.plan)
         if left_out is not None and not is_irreplaceable(self.seats, self.seats[left_out.worker]):
             self._lose(self.seats[left_out.worker], left_out.cause, left_out.reason, now_s)

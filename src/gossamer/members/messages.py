@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from gossamer.members.log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
-PROTOCOL = 4  # raised with each release that changes a message
+PROTOCOL = 5  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
@@ -40,6 +40,7 @@ Role = Literal["worker", "syncer"]
 Phase = Literal["waiting", "joining", "running", "finished", "lost"]
 RunPhase = Literal["gathering", "running", "ended"]
 Start = Literal["wait", "seed", "checkpoint", "donor", "over"]
+LeaveCause = Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
 
 
 class Message(BaseModel):
@@ -132,7 +133,7 @@ class Loss(Message):
 
     worker: Index
     incarnation: Counter
-    cause: Short  # crash, hang, silent, link, unheard, replaced, or as in `LeaveRequest`
+    cause: Short  # crash, hang, silent, link, faulty, replaced, or as in `LeaveRequest`
     reason: Text
     round: RoundOrNone  # the newest that anybody had started
 
@@ -236,6 +237,13 @@ class Figures(Message):
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
 
 
+class Blame(Message):
+    """Workers that keep an average from being completed, as one of its members sees it."""
+
+    workers: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)]
+    reason: Text
+
+
 class Standing(Figures):
     """A process's progress, as it reports it. A lease is renewed by `progress`."""
 
@@ -249,6 +257,7 @@ class Standing(Figures):
     unreached: Annotated[tuple[Index, ...], Field(max_length=1024)] = ()  # no connection to these
     # Peers, each with the time for which repeated averages of this round have waited for nothing.
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
+    blame: Blame | None = None  # in this round
 
 
 class Report(Standing, FromProcess):
@@ -275,7 +284,7 @@ class ReassignRequest(FromProcess):
 class LeaveRequest(FromProcess):
     """Notice that a worker leaves by its own decision."""
 
-    cause: Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
+    cause: LeaveCause
     reason: Text
 
 

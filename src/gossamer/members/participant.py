@@ -11,12 +11,12 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
-from gossamer.errors import Interrupted, OutOfSync
+from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
 from gossamer.members.context import Progress
 from gossamer.members.log import MemberLog
-from gossamer.members.messages import Entry, Role, View
+from gossamer.members.messages import Entry, LeaveCause, Role, View
 from gossamer.members.peers import ParticipantTransport, Peers
-from gossamer.members.standstill import check_heard
+from gossamer.members.standstill import check_sound
 
 
 class Stopped(Exception):
@@ -133,11 +133,17 @@ class Participant(ABC):
 
     # ----------------------------------------------------------------------------------- life
 
+    def cause_of(self, error: BaseException) -> LeaveCause:
+        """Return the cause that the coordinator is told if `take_part` ends with this error."""
+        if isinstance(error, Interrupted):  # it was dismissed
+            return "drained" if self._in_method else "stopped"
+        return "non_finite" if isinstance(error, NonFiniteError) else "error"
+
     async def take_part(self) -> MethodState | None:
         """Run the method to its end, joining again where this process was given up.
 
         Returns its last state; None where the run was over before this process could take part.
-        Raises `WorkerFaulty` as `check_heard` does.
+        Raises `WorkerFaulty` as `check_sound` does.
         """
         while True:
             try:
@@ -155,4 +161,4 @@ class Participant(ABC):
                 self._counts_anew = True  # as a coordinator that has lost its store does
                 await self._join()
                 self._out_of_sync = None
-                check_heard(self._newest_view(), self.place)
+                check_sound(self._newest_view(), self.place)

@@ -7,10 +7,20 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from gossamer.members.messages import LEAD_ROUNDS, LONGEST_BUSY_S, Busy, Entry, Peer, Phase, Role
+from gossamer.members.messages import (
+    LEAD_ROUNDS,
+    LONGEST_BUSY_S,
+    Blame,
+    Busy,
+    Entry,
+    Peer,
+    Phase,
+    Role,
+)
 from gossamer.members.plan import EventRefused, Plan
 
 ALIVE = ("waiting", "joining", "running")
+CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
 
 
 @dataclass(frozen=True)
@@ -61,6 +71,7 @@ class Seat:
     unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since
     # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now.
     in_vain_s: dict[int, tuple[float, float]] = field(default_factory=dict)
+    blame: Blame | None = None
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
 
     @property
@@ -187,6 +198,8 @@ def _why_overdue(seat: Seat, plan: Plan) -> str:
             f"busy with {seat.busy.reason} for longer than the {seat.busy.at_most_s:g} s that it "
             f"had asked for, and the deadline of {plan.deadline_s:g} s after them"
         )
+    if seat.phase == "running" and seat.waiting_for_peer:
+        return f"no progress for {2 * plan.deadline_s:g} s: it waits for workers in later rounds"
     if seat.starting and plan.first_step_s > plan.deadline_s:
         return f"no first step within {plan.first_step_s:g} s; cluster.first_step allows more"
     return (
@@ -264,6 +277,12 @@ def choose_donor(
         and load[seat.worker] < plan.joiners_per_donor
     )
     return ranked[0][-2:] if ranked else None
+
+
+def checkpoints_to_offer(generations: Mapping[int, int]) -> tuple[int, tuple[int, ...]]:
+    """Return the newest generation among a process's checkpoints, and their numbers, ascending."""
+    newest = max(generations.values(), default=0)
+    return newest, tuple(sorted(n for n, generation in generations.items() if generation == newest))
 
 
 def rounds_to_go_on_from(

@@ -4,8 +4,8 @@ Two workers may be unable to reach each other while the coordinator reaches both
 all members then fails each time it is repeated, until one of the two has left. Methods that mix
 with only some of the others continue, and lose nobody.
 
-A worker whose messages are mislabelled looks like a slow one to its peers. Only the coordinator
-knows that it is waiting too.
+A faulty worker cannot be relied on to leave by itself, so its peers blame it. One whose messages
+are mislabelled looks like a slow one to them. Only the coordinator knows that it is waiting too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gossamer.members.plan import Plan
 from gossamer.members.seats import Seat
 
 Link = tuple[int, int]  # lower index first
-UNHEARD = "unheard"  # cause of a loss: its links work, and its peers wait for it in vain
+FAULTY = "faulty"  # cause of a loss: its links work, and its peers cannot use its messages
 _IN_VAIN_MAX = 2.5  # deadlines; the first timeout may be of a wait from when it was only late
 _SOON = 100  # rounds; where they are short, so many may pass until a worker is back
 
@@ -35,7 +35,8 @@ class Misfit(NamedTuple):
 def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
     """Return the worker that has to leave; None while the round can be completed."""
     return (
-        _cut_off(seats, now_s, plan.deadline_s)
+        _blamed(seats)
+        or _cut_off(seats, now_s, plan.deadline_s)
         or _unheard(seats, _IN_VAIN_MAX * plan.deadline_s)
         or _last_of_idle(seats, now_s, plan)
     )
@@ -52,13 +53,13 @@ def note_waits(seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int,
         seat.in_vain_s[peer] = first_s if total_s >= last_s else total_s, total_s
 
 
-def check_heard(view: View, worker: int) -> None:
-    """Raise `WorkerFaulty` if a worker was given up as unheard, and again soon after its return.
+def check_sound(view: View, worker: int) -> None:
+    """Raise `WorkerFaulty` if a worker was given up as faulty, and again soon after its return.
 
     It would stop the others after each return. A new process in its place may try again.
     """
     own = [loss for loss in view.losses if loss.worker == worker][-2:]
-    if [loss.cause for loss in own] == [UNHEARD] * 2 and own[1].round - own[0].round <= _SOON:
+    if [loss.cause for loss in own] == [FAULTY] * 2 and own[1].round - own[0].round <= _SOON:
         raise WorkerFaulty(f"worker {worker} was given up twice: {own[1].reason}", (worker,))
 
 
@@ -128,6 +129,18 @@ def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit |
     )
 
 
+def _blamed(seats: Sequence[Seat]) -> Misfit | None:
+    """Return the worker with the highest index among those that half of all blame, or more."""
+    running = {seat.worker: seat.blame for seat in seats if seat.phase == "running"}
+    # A blame no longer counts when one of its workers has left: that one may have been the cause.
+    blames = {w: b for w, b in running.items() if b is not None and running.keys() >= {*b.workers}}
+    for worker in sorted(running, reverse=True) if blames else ():
+        reasons = [b.reason for b in blames.values() if worker in b.workers]
+        if 2 * len(reasons) >= len(running):
+            return Misfit(worker, FAULTY, reasons[0])
+    return None
+
+
 def _all_repeat(seats: Sequence[Seat]) -> bool:
     """Return whether all workers wait in a repeated average of one round, on working links."""
     running = {seat.worker: seat for seat in seats if seat.phase == "running"}
@@ -153,7 +166,7 @@ def _unheard(seats: Sequence[Seat], patience_s: float) -> Misfit | None:
         "the others have waited for its messages in vain, although it is in their round and can be "
         "reached: check that it runs the same code as they do"
     )
-    return Misfit(worst, UNHEARD, reason)
+    return Misfit(worst, FAULTY, reason)
 
 
 def _last_of_idle(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:

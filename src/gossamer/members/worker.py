@@ -11,8 +11,9 @@ from typing import Any, ClassVar
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.donation import Moments, accept
 from gossamer.comm.state import settle
-from gossamer.errors import OutOfSync, PayloadCorrupt, PeerLost
+from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
 from gossamer.members.context import WorkerContext
+from gossamer.members.dismissal import is_dismissed
 from gossamer.members.donor import Donor, join_tag
 from gossamer.members.messages import Entry, Role, View
 from gossamer.members.participant import Participant, Stopped
@@ -101,8 +102,29 @@ class Worker(Participant):
             raise self._out_of_sync from None
         finally:
             self._running = None
+        if state.rounds_completed < self._ctx.num_rounds:
+            raise RunFailed(
+                f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "
+                f"{self._ctx.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
+                f"end"
+            )
+        await self._settle()
+
+    async def _settle(self) -> None:
+        """Wait until all that was sent, to joiners too, has arrived or has failed."""
         await self._donor.finish()
         await self._transport.settled()
+
+    def _is_last(self, state: MethodState) -> bool:
+        """Return whether this worker was dismissed, and ends at this boundary before the others."""
+        assert self._ctx is not None
+        index = state.rounds_completed
+        return index < self._ctx.num_rounds and is_dismissed(self._newest_view(), self.place, index)
+
+    async def _end_in_order(self, state: MethodState) -> Interrupted:
+        """Finish sending, and return the error with which a dismissed worker ends."""
+        await self._settle()
+        return Interrupted(f"ended in order after {state.rounds_completed} rounds")
 
     async def _at_boundary(self, ctx: Context, state: MethodState) -> None:
         """Send the state between two rounds to joiners.

@@ -19,7 +19,7 @@ def new_context(
     *,
     members: Callable[[], MemberLog],
     boundary: Callable[[WorkerContext, MethodState], Awaitable[None]],
-    passed: Callable[[], None] = lambda: None,
+    report: Callable[[], None] = lambda: None,
 ) -> WorkerContext:
     """Return a context for the worker or syncer at `place`; the rest as in `WorkerContext`."""
     replica, is_worker = run.replicas[place], place not in run.syncers
@@ -36,7 +36,7 @@ def new_context(
         boundary=boundary,
         progress=run.stats[place],
         ledger=run.ledger,
-        passed=passed,
+        report=report,
         recorded=cuts.record if is_worker else _ignore,
         num_syncers=run.method.num_syncers,
         connected=run.connected,

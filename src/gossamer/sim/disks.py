@@ -21,10 +21,9 @@ from gossamer.comm.state import (
     state_tensors,
     with_tensors,
 )
+from gossamer.members.seats import CHECKPOINTS_KEPT, checkpoints_to_offer
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
-
-KEPT = 3  # as between machines
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class Disk:
         if not self._every or not completed or completed % self._every:
             return
         self._saved[completed] = OwnCheckpoint.of(replica, state, generation)
-        for old in sorted(self._saved)[:-KEPT]:
+        for old in sorted(self._saved)[:-CHECKPOINTS_KEPT]:
             del self._saved[old]
 
     def content(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
@@ -98,8 +97,7 @@ class Disk:
 
     def offer(self) -> tuple[int, tuple[int, ...]]:
         """Return the newest generation, and the rounds of its checkpoints, ascending."""
-        newest = max((saved.generation for saved in self._saved.values()), default=0)
-        return newest, tuple(sorted(r for r, s in self._saved.items() if s.generation == newest))
+        return checkpoints_to_offer({r: saved.generation for r, saved in self._saved.items()})
 
     def load(self, round_index: int, replica: Replica, kind: type[MethodState]) -> MethodState:
         """Restore the replica, drop later checkpoints, and return the method's state."""

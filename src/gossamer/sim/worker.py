@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.donation import Donation, pack
 from gossamer.comm.state import check_state
-from gossamer.errors import Interrupted, OutOfSync, RunFailed
+from gossamer.errors import OutOfSync
 from gossamer.members.context import WorkerContext
-from gossamer.members.dismissal import is_dismissed
 from gossamer.members.donor import Donor
 from gossamer.members.messages import (
     Entry,
     JoinRequest,
+    LeaveCause,
     LeaveRequest,
     ReassignRequest,
     Report,
@@ -150,11 +151,7 @@ class SimWorker(Worker):
         with suppress(OutOfSync):
             await self._office.ask(self.place, self.leaves("out_of_sync", str(error)))
 
-    def ends_in_order(self, reason: str) -> Any:
-        """Return the event that this process leaves as it was told to."""
-        return self.leaves("drained" if self._in_method else "stopped", reason)
-
-    def leaves(self, cause: Any, reason: str) -> Any:
+    def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
         """Return the event that this process leaves."""
         request = LeaveRequest(**self.identity(), cause=cause, reason=reason)
         return lambda now_s: self._run.membership.leave(request, now_s)
@@ -187,7 +184,7 @@ class SimWorker(Worker):
             self.place,
             members=lambda: self._log,
             boundary=self._boundary,
-            passed=lambda: self._office.report(self),
+            report=lambda: self._office.report(self),
         )
 
     async def _enter(self) -> MethodState | None:
@@ -202,12 +199,6 @@ class SimWorker(Worker):
     async def _run_method(self, state: MethodState) -> None:
         self._run.entered(self.place)
         await super()._run_method(state)
-        if state.rounds_completed < self._run.num_rounds:
-            raise RunFailed(
-                f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "
-                f"{self._run.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
-                f"end"
-            )
 
     async def _begin(self) -> MethodState:
         if self._replica.steps_completed or self._took_donation:
@@ -232,12 +223,11 @@ class SimWorker(Worker):
             self._cuts.go_on(self.place)
         else:
             await self._pass_boundary(ctx, state)
-        index = state.rounds_completed
-        if index < ctx.num_rounds and is_dismissed(self._newest_view(), self.place, index):
+        if self._is_last(state):
             self._cuts.disturb()  # the others may pass this boundary meanwhile
-            await self._donor.finish()
+            ended = await self._end_in_order(state)
             await self._run.post.settled(self.place)  # what is on its way ends with a process
-            raise Interrupted(f"ended in order after {index} rounds")
+            raise ended
 
     async def _pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Give the state to joiners, and have the boundary measured and saved."""

@@ -173,12 +173,8 @@ class World:
         run.processes.add(worker)
         try:
             state = await until_crash(run, worker, f"process-{worker}", process.run())
-        except Interrupted as error:  # as it was told to
-            self._office.tell(process, process.ends_in_order(str(error)))
-            return self._ends(process, Absence(None, str(error)))
-        except (NonFiniteError, WorkerFaulty) as error:
-            cause = "non_finite" if isinstance(error, NonFiniteError) else "error"
-            self._office.tell(process, process.leaves(cause, str(error)))
+        except (Interrupted, NonFiniteError, WorkerFaulty) as error:
+            self._office.tell(process, process.leaves(process.cause_of(error), str(error)))
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
             return self._ends(process, Absence(state.return_ns, "crashed"))
