@@ -83,7 +83,7 @@ def test_an_empty_or_missing_file_is_damage_too(tmp_path: Path, name: str) -> No
     (tmp_path / "round-000002" / name).write_bytes(b"")
     (tmp_path / "round-000003" / name).unlink()
     checkpoints = WorkerCheckpoints(tmp_path)
-    assert checkpoints.offer() == (RUN, 0, (1,))
+    assert checkpoints.offer() == (RUN, 0, (1,), ())
 
 
 def test_what_payloads_have_lost_is_saved_and_in_no_donation(tmp_path: Path) -> None:

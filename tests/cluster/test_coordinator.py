@@ -19,7 +19,6 @@ from programs import make_job, warm_up
 
 from gossamer.cluster import certs, control
 from gossamer.cluster.certs import Credentials
-from gossamer.cluster.checkpoint import Offer
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.control import SERVICE, Client, JoinRefused
 from gossamer.cluster.coordinator import REVISIONS_A_LIFE, Coordinator, serve
@@ -41,6 +40,7 @@ from gossamer.members.messages import (
 from gossamer.members.overview import view_of
 from gossamer.members.plan import Plan
 from gossamer.members.saved import begun
+from gossamer.members.seats import Offer
 from gossamer.training.engine import Engine
 
 T = TypeVar("T")

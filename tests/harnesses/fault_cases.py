@@ -57,7 +57,8 @@ class Steps(Quadratic):
     """A problem of four parameters that notes the steps of each worker in their order."""
 
     def __init__(self, workers: int) -> None:
-        super().__init__(num_workers=workers, num_parameters=4)
+        # With equal problems all workers would agree, whatever was mixed.
+        super().__init__(num_workers=workers, num_parameters=4, heterogeneity=1.0)
         self.done: dict[int, list[int]] = {worker: [] for worker in range(workers)}
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:

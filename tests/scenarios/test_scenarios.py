@@ -35,6 +35,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
 from gossamer.training.problems import PureNoise
 from gossamer.training.settings import Training
+from harnesses.fault_cases import FaultCase, Steps
 
 ROUND_S = 4.0  # of virtual time
 RUN: dict[str, Any] = {
@@ -299,6 +300,38 @@ def test_two_that_die_in_the_last_two_rounds_do_them_from_checkpoints_between_pr
 
 
 # ------------------------------------------------------------------ the end of all, and beginning
+
+
+def test_a_simulated_checkpoint_of_an_average_that_others_repeated_is_not_used() -> None:
+    """Worker 0 hears all votes and saves; the others do not hear it, and repeat the average."""
+    cut = [BrokenPath(source=0, destination=w, start=8.25, duration=6) for w in (1, 2)]
+    crashes = [CrashAt(worker=w, start=13.25 if w else 9.25, return_after=20) for w in range(3)]
+    faults = Faults(broken_paths=cut, crashes=crashes)
+    case = FaultCase(0, DiLoCo(inner_steps=2), 3, 8, 8.0, 0.3, faults, (20.0, 20.0))
+    resumed = [e for e in case.run(Steps(3)).history if e["kind"] == "resumed"]
+    assert [(event["worker"], event["round"]) for event in resumed] == [(1, 3), (2, 3)]
+    case.verify()
+
+
+def test_a_checkpoint_of_an_average_that_others_repeated_is_not_used_between_processes(
+    cluster: Callable[..., Cluster],
+) -> None:
+    """Each went on from its own one, and the replicas differed for the rest of the run."""
+    options = {**RUN, "rounds": 12, "deadline_s": 60.0, "checkpoint_every": 1, "saves": True}
+    run, votes = cluster(**options), {"kind": "outer", "phase": 2, "round_index": 2}
+    for worker in range(3):
+        run.start(worker, hold=[("training", 3)], mute={} if worker else votes)
+    for group in ([run.workers[0]], run.others(0)):
+        for process in group:
+            process.wait("held")
+        for process in group:
+            process.kill()
+    digests = [process.wait("boundary", round=3)["digest"] for process in run.workers.values()]
+    assert digests[0] != digests[1] == digests[2]
+    run.start_all()
+    assert run.coordinator.wait("entry", start="checkpoint", count=2)["round"] == 3
+    assert len({end["summary"]["digest"] for end in run.finish(1, 2).values()}) == 1
+    assert not run.coordinator.find("entry", worker=0, start="checkpoint")
 
 
 @pytest.mark.parametrize("every", [1, 3])

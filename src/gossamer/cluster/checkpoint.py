@@ -43,7 +43,7 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
-from gossamer.members.seats import CHECKPOINTS_KEPT, checkpoints_to_offer
+from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -66,11 +66,14 @@ class Snapshot(NamedTuple):
     parts: Mapping[str, dict[str, Tensor]] = MappingProxyType({})
 
     @classmethod
-    def of_worker(cls, replica: Replica, state: MethodState) -> Snapshot:
+    def of_worker(
+        cls, replica: Replica, state: MethodState, left_out: Sequence[int] = ()
+    ) -> Snapshot:
         """Return the boundary before round `state.rounds_completed`; the tensors are no copies."""
         tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
         document = {
             "state": state_scalars(state),
+            "left_out": list(left_out),
             "model": replica.model,
             "schedule": replica.schedule,
             **progress_of(replica),
@@ -80,14 +83,6 @@ class Snapshot(NamedTuple):
     def copied(self) -> Snapshot:
         """Return a worker's snapshot in host memory of its own, so that training can go on."""
         return self._replace(tensors={name: host_copy(t) for name, t in self.tensors.items()})
-
-
-class Offer(NamedTuple):
-    """The checkpoints that a process can go on from, which are those of its newest generation."""
-
-    run_id: str | None = None
-    generation: int = 0  # see `gossamer.members.messages.Entry`
-    numbers: tuple[int, ...] = ()
 
 
 class Checkpoints:
@@ -150,9 +145,7 @@ class Checkpoints:
 
     def offer(self) -> Offer:
         """Return the undamaged ones of the newest generation."""
-        found = {number: self._documents[number] or {} for number in self.numbers()}
-        newest, numbers = checkpoints_to_offer({n: d["generation"] for n, d in found.items()})
-        return Offer(found[numbers[-1]]["run_id"] if numbers else None, newest, numbers)
+        return Offer.of({number: self._documents[number] or {} for number in self.numbers()})
 
     def _folder(self, number: int) -> Path:
         return self.root / f"{self.stem}{number:0{self.digits}d}"
@@ -275,13 +268,13 @@ class WorkerCheckpoints(Checkpoints):
 
     stem, digits, file, kept = "round-", 6, "worker.safetensors", CHECKPOINTS_KEPT
 
-    def save(self, replica: Replica, state: MethodState) -> Path:
-        """Write the boundary before round `state.rounds_completed`.
+    def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
+        """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
 
         Raises `OSError` where the disk is full or may not be written to; what was there stays, and
         nothing half-written does.
         """
-        return self.write(Snapshot.of_worker(replica, state))
+        return self.write(Snapshot.of_worker(replica, state, left_out))
 
     def set_aside(self, *, after: int) -> Path | None:
         """Rename the newest checkpoint, if it is of a round after `after`; return the new folder.

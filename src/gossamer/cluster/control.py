@@ -158,6 +158,7 @@ class Client:
         run_id: str | None = None,
         checkpoint_rounds: Sequence[int] = (),
         generation: int = 0,
+        left_out: Sequence[tuple[int, int]] = (),
         patience_s: float = 120.0,
     ) -> JoinReply:
         """Join the run; wait for the coordinator if it cannot be reached.
@@ -168,7 +169,7 @@ class Client:
             worker: the index wanted; None: the one in the certificate, or any that is free.
             run_id: the run that the local state belongs to; None without one.
             checkpoint_rounds: rounds completed in each checkpoint that is there.
-            generation: of these checkpoints, see `Entry`.
+            generation, left_out: of these checkpoints, see `JoinRequest`.
             patience_s: how long to wait for a place that is taken.
 
         Raises `JoinRefused`, `ConfigError` if no connection is possible, and `RunFailed` if the
@@ -182,6 +183,7 @@ class Client:
             run_id=run_id,
             checkpoint_rounds=tuple(checkpoint_rounds),
             generation=generation,
+            left_out=tuple(left_out),
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
         )

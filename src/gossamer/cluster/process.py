@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from gossamer.cluster import control
-from gossamer.cluster.checkpoint import Checkpoints, Offer
+from gossamer.cluster.checkpoint import Checkpoints
 from gossamer.cluster.connections import ProcessLink, connections_of
 from gossamer.cluster.control import Client, OtherRun
 from gossamer.cluster.job import Job
@@ -37,6 +37,7 @@ from gossamer.members.overview import Notes
 from gossamer.members.participant import Participant
 from gossamer.members.peers import Peers
 from gossamer.members.plan import NEWCOMERS_MAX
+from gossamer.members.seats import Offer
 from gossamer.training.devices import numerics_of
 
 Events = Callable[[str, dict[str, Any]], None]
@@ -316,6 +317,7 @@ class Process(Participant):
             run_id=offer.run_id,
             checkpoint_rounds=offer.numbers,
             generation=offer.generation,
+            left_out=offer.left_out,
         )
         for warning in reply.warnings:
             self._events("warning", {"message": warning})

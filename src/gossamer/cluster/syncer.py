@@ -16,7 +16,7 @@ from typing import Any
 
 from gossamer.cluster import control
 from gossamer.cluster.certs import place_name
-from gossamer.cluster.checkpoint import Offer, SyncerCheckpoints
+from gossamer.cluster.checkpoint import SyncerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import syncer_folder
 from gossamer.cluster.job import Job
@@ -29,6 +29,7 @@ from gossamer.comm.state import settle, state_tensors
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.members.context import WorkerContext
 from gossamer.members.messages import Standing, Status
+from gossamer.members.seats import Offer
 
 TELL_EVERY_S = 1.0  # the shortest time between two events with its totals
 

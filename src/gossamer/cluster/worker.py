@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.checkpoint import Offer, Snapshot, WorkerCheckpoints
+from gossamer.cluster.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.journal import Journal
 from gossamer.cluster.process import FILES_AT_MOST_S, Events, Process, Work, silent
@@ -27,6 +27,7 @@ from gossamer.errors import ConfigError, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.donor import Donor
 from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
+from gossamer.members.seats import Offer
 from gossamer.members.worker import Worker
 from gossamer.training.memory import free_host_bytes
 
@@ -358,8 +359,9 @@ class WorkerProcess(Process, Worker):
 
     async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
         """Write a checkpoint now, if this worker has a folder."""
-        if self._checkpoints is not None:
-            work = self._aside("saving a checkpoint", self._checkpoints.save, self._replica, state)
+        if self._checkpoints is not None and self._ctx is not None:
+            saved = self._replica, state, self._ctx.left_out
+            work = self._aside("saving a checkpoint", self._checkpoints.save, *saved)
             await self._written(work, is_last=is_last)
 
     async def _written(self, writing: Awaitable[Path], *, is_last: bool = False) -> None:

@@ -114,7 +114,7 @@ async def all_reduce_until_complete(
         except CollectiveFailed as error:
             ctx.record("retries", 1.0)
             await disputes.count(ctx, round_, error)
-            epoch, round_ = round_.members.epoch, ctx.refresh_members(round_)
+            epoch, round_ = round_.members.epoch, ctx.refresh_members(round_, to_repeat=True)
             # Counted anew with other members: some may have begun with them, and all shall meet.
             attempt = attempt + 1 if round_.members.epoch == epoch else 0
         else:

@@ -209,8 +209,13 @@ class Context(Outlet, Protocol):
         Counts `state.rounds_completed` up after each pass of the loop body.
         """
 
-    def refresh_members(self, round_: Round) -> Round:
-        """Return the same round with the workers that are alive now; for retries after a loss."""
+    def refresh_members(self, round_: Round, *, to_repeat: bool = False) -> Round:
+        """Return the same round with the workers that are alive now.
+
+        Args:
+            to_repeat: an average that all adopt is repeated with them. The others may have adopted
+                an earlier result, so their checkpoints of this round no longer count.
+        """
 
     async def recv(
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None

@@ -249,8 +249,8 @@ def first_round(
 
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in range(workers)]
     seats = [
-        Seat(worker, "worker", checkpoint_rounds=offer.numbers, generation=offer.generation)
-        for worker, offer in enumerate(offers)
+        Seat(w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out)
+        for w, o in enumerate(offers)
     ]
     rounds = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=not syncers)
     run_ids = [offer.run_id for offer in offers if offer.run_id is not None]

@@ -217,6 +217,7 @@ class WorkerContext(Outlet, Mail):
         self.round_index = 0
         self.round_loss: float | None = None  # mean training loss since the boundary before
         self.round_activity: dict[str, Any] | None = None  # see `Activity.end_round`
+        self.left_out: list[int] = []  # members without which an average of this round was repeated
         self._loss_sum, self._loss_steps = 0.0, 0
         progress.forget_round()
 
@@ -273,8 +274,11 @@ class WorkerContext(Outlet, Mail):
         """Return the round with the members that this worker has been told of."""
         return Round(round_index, self._seen("planned", self._members().planned(round_index)))
 
-    def refresh_members(self, round_: Round) -> Round:
-        return Round(round_.index, self._seen("present", self._members().present(round_.index)))
+    def refresh_members(self, round_: Round, *, to_repeat: bool = False) -> Round:
+        members = self._seen("present", self._members().present(round_.index))
+        if to_repeat:
+            self.left_out = sorted({*self.left_out, *round_.members.workers} - {*members.workers})
+        return Round(round_.index, members)
 
     def _seen(self, name: str, members: Members) -> Members:
         if self.course is None:
@@ -434,6 +438,7 @@ class WorkerContext(Outlet, Mail):
         progress.in_vain_s, progress.blame = {}, None
         self._carrier.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
+        self.left_out = []
         if state.rounds_completed < self.num_rounds:
             progress.round_started = state.rounds_completed
         self._report()

@@ -151,7 +151,7 @@ class Membership:
         fresh.never_saved = seat.never_saved
         if request.run_id is not None:
             fresh.checkpoint_rounds = request.checkpoint_rounds
-            fresh.generation = request.generation
+            fresh.generation, fresh.left_out = request.generation, request.left_out
             # A syncer's are no sign of training: it saves its start values before anybody trains.
             if request.role == "worker" and max(request.checkpoint_rounds, default=0) > 0:
                 self.history = True

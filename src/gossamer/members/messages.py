@@ -67,6 +67,8 @@ class JoinRequest(Message):
     run_id: Identity | None  # the run that its state belongs to, None without a state
     checkpoint_rounds: Annotated[tuple[Counter, ...], Field(max_length=1024)]
     generation: Counter = 0  # of these checkpoints, see `Entry`
+    # Pairs of a checkpoint's number and a worker without which its last average was repeated.
+    left_out: tuple[tuple[Counter, Index], ...] = ()
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
     fingerprint: Identity
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossamer.members.messages import (
     LEAD_ROUNDS,
@@ -43,6 +43,7 @@ class Seat:
     phase: Phase = "lost"
     checkpoint_rounds: tuple[int, ...] = ()
     generation: int = 0  # of these checkpoints
+    left_out: tuple[tuple[int, int], ...] = ()  # see `JoinRequest`
     round_started: int = -1
     rounds_completed: int = 0  # of a syncer: 1 once it has saved a state
     never_saved: bool = False  # a syncer that was lost before it had saved its first state
@@ -117,6 +118,7 @@ class Seat:
         values = {
             **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
+            "left_out": tuple(map(tuple, saved.get("left_out", ()))),
             "entry": None if entry is None else Entry(**entry),
         }
         seat = cls(**values, last_progress_s=now_s, last_report_s=now_s)
@@ -141,7 +143,7 @@ _OF_A_LEASE = (
 DURABLE = (
     *("worker", "role", "address", "incarnation", "nonce", "phase", "cause", "reason"),
     *("checkpoint_rounds", "generation", "round_started", "rounds_completed", "never_saved"),
-    *("attempts", "refused_donor", "ever_attached"),
+    *("attempts", "refused_donor", "ever_attached", "left_out"),
 )
 
 
@@ -279,10 +281,27 @@ def choose_donor(
     return ranked[0][-2:] if ranked else None
 
 
-def checkpoints_to_offer(generations: Mapping[int, int]) -> tuple[int, tuple[int, ...]]:
-    """Return the newest generation among a process's checkpoints, and their numbers, ascending."""
-    newest = max(generations.values(), default=0)
-    return newest, tuple(sorted(n for n, generation in generations.items() if generation == newest))
+class Offer(NamedTuple):
+    """The checkpoints that a process can go on from; see `JoinRequest`."""
+
+    run_id: str | None = None
+    generation: int = 0
+    numbers: tuple[int, ...] = ()
+    left_out: tuple[tuple[int, int], ...] = ()
+
+    @classmethod
+    def of(cls, labels: Mapping[int, Mapping[str, Any]]) -> Offer:
+        """Return the offer of the newest generation among checkpoints.
+
+        Args:
+            labels: of each by its number, with "run_id", "generation" and perhaps "left_out".
+        """
+        if not labels:
+            return cls()
+        newest = max(label["generation"] for label in labels.values())
+        numbers = tuple(sorted(n for n, label in labels.items() if label["generation"] == newest))
+        left_out = tuple((n, worker) for n in numbers for worker in labels[n].get("left_out", ()))
+        return cls(labels[numbers[-1]]["run_id"], newest, numbers, left_out)
 
 
 def rounds_to_go_on_from(
@@ -300,10 +319,15 @@ def rounds_to_go_on_from(
         return {seat.worker: max(seat.checkpoint_rounds) for seat in seats} or None
     newest = max((seat.generation for seat in seats), default=0)
     seats = [seat for seat in seats if seat.generation == newest]
-    chosen = choose_round([seat.checkpoint_rounds for seat in seats], num_rounds)
-    if chosen is None:
-        return None
-    return {seat.worker: chosen for seat in seats if chosen in seat.checkpoint_rounds}
+    # A worker may complete an average and be lost before its vote arrives. The others then repeat
+    # the average without it, and its checkpoint of that round is not of the run's history.
+    stale = {pair for seat in seats for pair in seat.left_out}
+    held = {
+        seat.worker: tuple(n for n in seat.checkpoint_rounds if (n, seat.worker) not in stale)
+        for seat in seats
+    }
+    chosen = choose_round(held.values(), num_rounds)
+    return None if chosen is None else {w: chosen for w, own in held.items() if chosen in own}
 
 
 def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int | None:

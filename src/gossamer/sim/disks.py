@@ -5,7 +5,8 @@ Where all workers are lost, the run continues from them, as it does between mach
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
@@ -21,7 +22,7 @@ from gossamer.comm.state import (
     state_tensors,
     with_tensors,
 )
-from gossamer.members.seats import CHECKPOINTS_KEPT, checkpoints_to_offer
+from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -34,6 +35,7 @@ class OwnCheckpoint:
     tensors: dict[str, Tensor]
     progress: dict[str, Any]
     scalars: dict[str, Any]
+    left_out: Sequence[int] = ()  # see `Offer`
 
     @classmethod
     def of(cls, replica: Replica, state: MethodState, generation: int) -> OwnCheckpoint:
@@ -64,23 +66,25 @@ class Disk:
         self._every = every
         self._saved: dict[int, OwnCheckpoint] = {}
 
-    def save(self, replica: Replica, state: MethodState, generation: int) -> None:
+    def save(
+        self, replica: Replica, state: MethodState, generation: int, left_out: list[int]
+    ) -> None:
         """Save the boundary before round `state.rounds_completed`, where a checkpoint is due."""
         completed = state.rounds_completed
         if not self._every or not completed or completed % self._every:
             return
-        self._saved[completed] = OwnCheckpoint.of(replica, state, generation)
+        self._saved[completed] = replace(
+            OwnCheckpoint.of(replica, state, generation), left_out=left_out
+        )
         for old in sorted(self._saved)[:-CHECKPOINTS_KEPT]:
             del self._saved[old]
 
     def content(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """Return the checkpoints as JSON by round, and their tensors by round and name."""
         plain = {
-            str(completed): {
-                "generation": own.generation, "progress": own.progress, "scalars": own.scalars
-            }
+            str(completed): {name: value for name, value in vars(own).items() if name != "tensors"}
             for completed, own in self._saved.items()
-        }  # fmt: skip
+        }
         tensors = {
             f"{completed}.{name}": tensor
             for completed, own in self._saved.items()
@@ -95,9 +99,9 @@ class Disk:
             for completed, own in plain.items()
         }
 
-    def offer(self) -> tuple[int, tuple[int, ...]]:
-        """Return the newest generation, and the rounds of its checkpoints, ascending."""
-        return checkpoints_to_offer({r: saved.generation for r, saved in self._saved.items()})
+    def offer(self, run_id: str) -> Offer:
+        """Return the checkpoints that the worker can go on from."""
+        return Offer.of({r: {"run_id": run_id, **vars(own)} for r, own in self._saved.items()})
 
     def load(self, round_index: int, replica: Replica, kind: type[MethodState]) -> MethodState:
         """Restore the replica, drop later checkpoints, and return the method's state."""

@@ -125,7 +125,7 @@ class SimWorker(Worker):
     async def _join(self) -> None:
         office = self._office
         office.forget(self)  # or a coordinator without its store would take it for a member
-        generation, rounds = self._disk.offer()
+        offer = self._disk.offer(self._run.membership.run_id)
         self._run.num_joins += 1
         nonce = derive_seed(self._run.seed, "join", self.place, self._run.num_joins)
         request = JoinRequest(
@@ -133,9 +133,10 @@ class SimWorker(Worker):
             role="worker",
             address=f"worker-{self.place}",
             nonce=f"{nonce:032x}",
-            run_id=self._run.membership.run_id if rounds else None,
-            checkpoint_rounds=rounds,
-            generation=generation,
+            run_id=offer.run_id,
+            checkpoint_rounds=offer.numbers,
+            generation=offer.generation,
+            left_out=offer.left_out,
             configuration="{}",
             fingerprint="0" * 32,
         )
@@ -239,5 +240,7 @@ class SimWorker(Worker):
             about = {"worker": self.place, "round": state.rounds_completed}
             self._run.emit("activity", {**about, "time_s": ctx.now(), **ctx.round_activity})
         entry = self._newest_view().entry(self.place)
-        self._disk.save(self._replica, state, 0 if entry is None else entry.generation)
+        self._disk.save(
+            self._replica, state, 0 if entry is None else entry.generation, ctx.left_out
+        )
         self._cuts.pass_boundary(ctx, state)
