@@ -403,7 +403,7 @@ def test_every_fault_plan_ends_in_a_result_or_a_typed_error(faults, network, met
 def test_a_link_that_fails_during_the_vote_sends_the_one_left_behind_to_a_donor():
     result = run(
         LocalSGD(inner_steps=2),
-        task=Quadratic(num_workers=4, num_parameters=30),
+        task=Quadratic(num_workers=4, num_parameters=30, heterogeneity=1.0),
         rounds=6,
         network=Network(
             latency=0.1, deadline=20, bandwidth=400,
