@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import torch
@@ -18,7 +19,7 @@ from gossamer.comm.collectives import (
     average_survivors,
 )
 from gossamer.comm.context import Context, MethodState, Outgoing, Round, Tag
-from gossamer.comm.donation import accept
+from gossamer.comm.donation import Donation, accept
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
@@ -29,7 +30,10 @@ from gossamer.errors import CollectiveFailed, PayloadCorrupt
 from gossamer.measure.settings import Measure
 from gossamer.members.context import WorkerContext
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.sim.worker import SimWorker
 from gossamer.testing import run_workers
 from gossamer.training.problems import TinyMLP
 from harnesses.damage import DAMAGES, Damage, damaging, first_attempt_of
@@ -224,6 +228,30 @@ def test_a_state_that_begins_with_no_header_is_refused(head: bytes) -> None:
     run_workers(2, work)
 
 
+@pytest.mark.parametrize(
+    "wrong",
+    [{"state": {"rounds_completed": 11}}, {"state": {"more": 1}}, {"steps_completed": "7"}],
+    ids=["round", "fields", "steps"],
+)
+def test_a_joiner_takes_another_donor_if_the_header_is_wrong(
+    monkeypatch: pytest.MonkeyPatch, wrong: dict[str, Any]
+) -> None:
+    pack = SimWorker._pack
+
+    async def spoilt(worker: SimWorker, state: MethodState) -> Donation:
+        donation = await pack(worker, state)
+        return replace(donation, header=donation.header | (wrong if worker.place == 0 else {}))
+
+    monkeypatch.setattr(SimWorker, "_pack", spoilt)
+    result = simulate(
+        method=DiLoCo(inner_steps=2), task=TinyMLP(), workers=3, rounds=12,
+        timing=Timing(step_time=1), measure=Measure(every=0),
+        faults=Faults(crashes=[CrashAt(worker=2, start=1, return_after=1)]),
+    )  # fmt: skip
+    assert [event["donor"] for event in result.history if event["kind"] == "joined"] == [1]
+    assert all(torch.equal(result.parameters[0], row) for row in result.parameters)
+
+
 # ------------------------------------------------------------------------------------------ methods
 
 
@@ -262,3 +290,21 @@ def test_a_damaged_letter_is_a_lost_one(
     assert result.summary["records"]["damaged_letters"]["count"] > 0
     assert bool(torch.isfinite(result.parameters).all())
     assert result.summary["lost"] == []
+
+
+@pytest.mark.parametrize(("kind", "number"), [("fragment", -1), ("pull", 99)])
+def test_a_letter_with_an_impossible_number_ends_nobody(
+    monkeypatch: pytest.MonkeyPatch, kind: str, number: int
+) -> None:
+    """Tokens below zero ended the syncer, and a fragment that does not exist the learner."""
+    dispatch = WorkerContext.dispatch_letter
+
+    def damaging(ctx: WorkerContext, letter: Outgoing) -> None:
+        if letter.tag.kind == kind and FAULTY in (ctx.worker, letter.dst) and letter.note:
+            letter = replace(letter, note=(*letter.note[:-1], number))
+        dispatch(ctx, letter)
+
+    monkeypatch.setattr(WorkerContext, "dispatch_letter", damaging)
+    summary = run(DecoupledDiLoCo(inner_steps=4)).summary
+    assert summary["records"]["damaged_letters"]["count"] > 0
+    assert summary["records"]["merged_tokens"]["count"] > 0 and summary["lost"] == []

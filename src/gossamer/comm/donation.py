@@ -13,7 +13,7 @@ import hashlib
 import json
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal
@@ -155,6 +155,7 @@ async def accept(
     replica, places = ctx.replica, _sent_of(ctx.replica, blank)
     header, items = _read_header(head, donor)
     check_model(header.get("model"), replica.model, f"worker {donor}")
+    _check_counters(header, blank, donor, tag.round_index)
     _check_items(items, places, donor, largest=max(replica.layout.numel, _LARGEST_OTHER))
     others = {
         item.name: replica.parameters.new_empty(item.shape, dtype=item.dtype)
@@ -212,6 +213,21 @@ def _read_header(head: Tensor, donor: int) -> tuple[dict[str, Any], list[Item]]:
         return header, [Item.from_json(item) for item in header["tensors"]]
     except (KeyError, TypeError, ValueError) as error:
         raise PayloadCorrupt(f"worker {donor} has sent no header of a state: {error!r}") from None
+
+
+def _check_counters(
+    header: Mapping[str, Any], blank: MethodState, donor: int, round_index: int
+) -> None:
+    """Raise `PayloadCorrupt` unless a header is of this method, and of the round that is due."""
+    state, steps = header["state"], header["steps_completed"]
+    if not isinstance(state, dict) or not state.keys() <= {f.name for f in fields(blank)}:
+        raise PayloadCorrupt(f"worker {donor} has a state of another method")
+    completed = state.get("rounds_completed")
+    if completed != round_index or not isinstance(steps, int) or steps < 0:
+        raise PayloadCorrupt(
+            f"the state before round {round_index} was due from worker {donor}; it sent that of "
+            f"round {completed!r:.20} and step {steps!r:.20}"
+        )
 
 
 def _check_items(

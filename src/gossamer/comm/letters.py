@@ -36,6 +36,7 @@ from gossamer.errors import ConfigError, PayloadCorrupt
 NOTHING = torch.zeros(1, dtype=torch.uint8)
 """The payload of letters whose note says everything."""
 
+COUNTS = range(2**63)  # what the numbers of a note usually are
 _DOUBLINGS_MAX = 10
 
 
@@ -124,6 +125,9 @@ class LetterContext(Context, Mail, Protocol):
         place, or another one has died, and what that one had sent or heard may be lost.
         """
 
+    def warn_of(self, src: int, error: PayloadCorrupt) -> None:
+        """Tell the user that a letter was invalid; once for each sender."""
+
     def connected(self) -> tuple[int, ...]:
         """Workers that are there now, as far as is known; sorted."""
 
@@ -159,11 +163,12 @@ def newest(
     like: Tensor = NOTHING,
     part: int = 0,
     coding: Coding | None = None,
+    within: range = COUNTS,
 ) -> Letter | None:
     """Take the newest letter as `Mail.poll` does; its payload is the values that it tells.
 
-    One that is damaged counts as lost: its note has not so many `numbers`, or its payload is not
-    of so many values as `like`, in `coding` or else the encoding of its sender.
+    One that is damaged counts as lost: its note has not so many `numbers`, all `within` a range, or
+    its payload is not of so many values as `like`, in `coding` or else the encoding of its sender.
     """
     letter = ctx.poll(src, kind, part)
     if letter is None:
@@ -171,10 +176,11 @@ def newest(
     if coding is None:
         coding = AS_IS if like is NOTHING else Coding(_codec_of(ctx, src))
     try:
+        if len(letter.note) != numbers or not all(number in within for number in letter.note):
+            raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")
         values = coding.of(like).read(letter.payload)
-    except PayloadCorrupt:
-        values = None
-    if values is None or len(letter.note) != numbers:
+    except PayloadCorrupt as error:
         ctx.record("damaged_letters", 1.0)
+        ctx.warn_of(src, error)
         return None
     return letter if values is letter.payload else replace(letter, payload=values)

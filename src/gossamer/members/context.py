@@ -334,12 +334,16 @@ class WorkerContext(Outlet, Mail):
             raise PayloadInvalid(str(error)) from None
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
-        """Count an invalid message; warn of a peer's first, as most methods go on without it."""
         self.record("invalid_messages", 1.0)
+        self.warn_of(src, error)
+
+    def warn_of(self, src: int, error: PayloadCorrupt) -> None:
+        """Warn of a peer's first invalid message or letter, as most methods go on without it."""
         if src not in self._warned_of:
             self._warned_of.add(src)
+            name = f"syncer {src - self.num_workers}" if src in self.syncers else f"worker {src}"
             self._warn(
-                f"a message of worker {src} is left out: {error}. If that goes on, check that both "
+                f"a message of {name} is left out: {error}. If that goes on, check that both "
                 f"run the same code, and look for faulty memory"
             )
 

@@ -490,7 +490,7 @@ class _Learner:
         beside = self.method.syncers_divide == "learners"
         while True:
             for syncer in ctx.syncers:
-                pull = newest(ctx, syncer, "pull", numbers=1)
+                pull = newest(ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
                 if pull is not None:
                     part = self.fragments[pull.note[0]]
                     p = part.index

@@ -60,6 +60,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.letters import (
+    COUNTS,
     NOTHING,
     Letter,
     LetterContext,
@@ -76,6 +77,7 @@ from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.training.replica import Replica
 
 UNKNOWN = -1  # no number of outer gradients: until the server has said one, it refuses them
+_NOTED = range(UNKNOWN, COUNTS.stop)  # by a worker with its outer gradient
 
 
 @dataclass(kw_only=True)
@@ -221,7 +223,7 @@ class AsyncDiLoCo(Method):
                 hello = newest(ctx, worker, "hello", numbers=0)
                 if hello is not None:
                     self._answer(ctx, state, worker, hello.step)
-                letter = newest(ctx, worker, "delta", numbers=4, like=state.point)
+                letter = newest(ctx, worker, "delta", numbers=4, like=state.point, within=_NOTED)
                 if letter is not None:
                     for name, value in self._take(ctx, state, letter).items():
                         ctx.record(name, float(value))
