@@ -109,7 +109,7 @@ def new_server(
 
 
 def common_name_of(context: aio.ServicerContext[Any, Any]) -> str:
-    """Return the name in the certificate of who calls; empty without one."""
+    """Return the name in the caller's certificate; empty without one."""
     names = context.auth_context().get("x509_common_name", ())
     return next(iter(names), b"").decode(errors="replace")
 

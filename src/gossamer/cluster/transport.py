@@ -237,11 +237,11 @@ class GrpcTransport(Transport, Mail):
         self._peer(worker).life = NO_LIFE
 
     def peer_finished(self, worker: int) -> None:
-        """The worker has done its last round: who waits for more of it is told (`OutOfSync`)."""
+        """Note that a peer has finished; waits for more of its messages raise `OutOfSync`."""
         self.inbox.peer_finished(worker)
 
     def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
-        """Wait no longer for messages that are called so, by sender and tag."""
+        """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
         self.inbox.forsake(is_forsaken, error)
 
     def dispatch_letter(self, letter: Outgoing) -> None:
@@ -259,7 +259,7 @@ class GrpcTransport(Transport, Mail):
         return await self.mailbox.mail(seen, timeout)
 
     def tell(self) -> None:
-        """Wake those who wait for letters: somebody has come or gone."""
+        """Wake the tasks that wait for letters, as a worker has joined or left."""
         self.mailbox.tell()
 
     def begin_letters(self) -> None:

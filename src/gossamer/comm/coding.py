@@ -236,12 +236,12 @@ class Written:
         return Averaged(payload, None if self.residual is None else mean, parts)
 
     def feed_back(self, sent: Tensor) -> None:
-        """Note what `sent`, my payload, has lost, as an average that it is in was adopted."""
+        """Add the encoding error of `sent` to the residual, after its average was adopted."""
         if self.residual is not None:
             torch.sub(self.source, self.decode(sent), out=self.residual)
 
     def feed_back_own(self, averaged: Averaged) -> None:
-        """Note what the average has lost that I made, and that was adopted."""
+        """Add the encoding error of this worker's own adopted average to the residual."""
         if self.residual is not None and averaged.exact is not None:
             torch.sub(averaged.exact, self.values, out=self.residual).mul_(averaged.parts)
 

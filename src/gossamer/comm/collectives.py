@@ -333,9 +333,7 @@ async def average_survivors(
 async def _agree(
     ctx: Context, flight: Flight, allowed: tuple[int, ...]
 ) -> tuple[dict[int, Tensor], tuple[int, ...]]:
-    """A segment's contributions, and those of `allowed` whose links held; me alone where mine did
-    not.
-    """
+    """Return a segment's contributions and survivors; only this worker if its links failed."""
     contributions = await _receive_contributions(ctx, flight, allowed)
     report_tag = flight.tag._replace(phase=flight.tag.phase + 1)
     survivors = await _agree_on_survivors(ctx, report_tag, flight.workers, allowed, contributions)

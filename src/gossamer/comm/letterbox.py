@@ -47,7 +47,7 @@ class Letterbox:
         return tuple(self._letters)
 
     def tell(self) -> None:
-        """Wake those who wait: there is news."""
+        """Wake the tasks that wait for news."""
         self._news += 1
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:

@@ -41,7 +41,7 @@ _DOUBLINGS_MAX = 10
 
 
 def next_doublings(doublings: int, answered_s: float | None, deadline_s: float) -> int:
-    """Return how often the deadline is doubled in the next wait for somebody who is there.
+    """Return how often the deadline is doubled in the next wait for a connected peer.
 
     Args:
         doublings: in the wait that has ended.

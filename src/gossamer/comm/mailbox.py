@@ -79,7 +79,7 @@ class Mailbox(Generic[P]):
         self._note_newest(parcel)
 
     def _note_newest(self, parcel: P) -> None:
-        """Note how far a sender is, and tell who waits for what it has left behind."""
+        """Note a sender's newest round and step, and fail the waits for its earlier messages."""
         src, tag = parcel.key
         place, newest = (tag.round_index, tag.step), self._newest.get((src, tag.kind))
         if newest is None or place > newest:
@@ -128,12 +128,12 @@ class Mailbox(Generic[P]):
         return has_later or src in self._finished
 
     def _wake_left_behind(self, src: int) -> None:
-        """Tell who waits for what `src` will never send."""
+        """Fail the waits for messages that `src` will never send."""
         self.forsake(lambda sender, tag: sender == src and self._gone_on((sender, tag)),
                      _passed(src))  # fmt: skip
 
     def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
-        """Wait no longer for messages that are called so, by sender and tag."""
+        """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
         for key in [k for k in self._waiting if is_forsaken(*k)]:
             self._give_up(key, error)
 

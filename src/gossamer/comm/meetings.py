@@ -22,7 +22,7 @@ class WaitableCounter:
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
 
     def advance(self) -> None:
-        """Increase the counter by one, and wake those who wait for its value."""
+        """Increase the counter by one, and wake the tasks that wait for its value."""
         self.value += 1
         waiting, self._waiting = self._waiting, []
         for target, waiter in waiting:
@@ -110,7 +110,7 @@ class Meetings:
         return received.get(partner)
 
     def held(self) -> None:
-        """The next of `mine` is over."""
+        """Note that this worker's next meeting is over."""
         self._held.advance()
 
     def stepped(self) -> None:

@@ -115,7 +115,7 @@ class Reports:
         return done >= (step if self._in_step else self._counted.get(learner, 0) + 1)
 
     async def gather(self, step: int, *, grace: float) -> tuple[int, ...]:
-        """Wait for a global step's quorum and grace window; return who has reported in time.
+        """Wait for a global step's quorum and grace window; return the learners in time.
 
         Args:
             step: t, counted from 1.

@@ -71,7 +71,7 @@ class Flight:
         self.chunks[owner].take(result)
 
     def feed_back(self, worker: int, averaged: Averaged) -> None:
-        """Note what my payloads have lost, as the averages were adopted; `averaged` is mine."""
+        """Add the encoding errors of this worker's payloads and average to its residual."""
         self.chunks[worker].feed_back_own(averaged)
         for owner, sent in self.payloads.items():
             self.chunks[owner].feed_back(sent)
@@ -130,7 +130,7 @@ class Pipeline:
 async def send_contributions(
     ctx: Context, tag: Tag, workers: tuple[int, ...], vector: Written, traffic: Traffic
 ) -> Flight:
-    """Send every owner its chunk of mine.
+    """Send each chunk of this worker's vector to its owner.
 
     The tag names the group: workers whose views of it differ cut differently, and must not meet.
     """

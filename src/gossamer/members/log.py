@@ -45,7 +45,7 @@ class MemberLog:
         raise AssertionError("the first version starts at round 0")
 
     def expected(self) -> list[int]:
-        """Return who is planned for any round that a change made now would apply to."""
+        """Return the members of all rounds that a change made now would apply to."""
         later = [m.workers for start, m in self._versions if start > self.next_change]
         return sorted({*self.of_round(self.next_change).workers}.union(*later))
 

@@ -111,7 +111,7 @@ class SimCarrier(Transport, Mail):
         self._letters.gone(self._place)
 
     def tell(self) -> None:
-        """Wake those who wait for letters."""
+        """Wake the tasks that wait for letters."""
         self._letters.boxes[self._place].tell()
 
     # ----------------------------------------------------------------------------------- peers

@@ -203,7 +203,7 @@ class LeaveAt(Fault):
     start: Duration = Field(gt=0, description="simulated time at which the worker is told to leave")
 
     def told(self) -> Iterable[str]:
-        """Return who leaves."""
+        """Return the worker that leaves."""
         return (f"worker {self.worker}: leaves in order",)
 
 

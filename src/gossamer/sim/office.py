@@ -394,7 +394,7 @@ class Office:
         self._timer = call_at(at_ns, self._look)
 
     def _look(self) -> None:
-        """Take the reports of all who live, then end leases."""
+        """Take the reports of all live processes, then end leases."""
         self._timer = self._run.next_look = None
         now_s = self._event_s()
         if self._is_away:

@@ -191,7 +191,7 @@ class RunState:
         return tuple(w for w in sorted(self.in_method) if seats[w].phase == "running")
 
     def tell_syncers(self) -> None:
-        """Wake those who wait for letters: a worker has come or gone."""
+        """Wake the syncers, as a worker has joined or left."""
         for place in self.syncers:
             self.letters.boxes[place].tell()
 
