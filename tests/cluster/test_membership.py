@@ -838,9 +838,11 @@ def test_choosing_a_donor_over_all_small_cases() -> None:
         ([], None),
         ([(), ()], None),
         ([(8, 12), (8, 12), ()], 12),
-        ([(8, 12), (4, 8)], 8),  # what all have
+        ([(8, 9), (7, 8)], 8),  # what all have
+        ([(8, 12), (4, 8)], 12),  # unless that is more than a round back
+        ([(10,), (10,), (10, 310)], 310),  # two were lost, and the third saved when it was stopped
         ([(8, 12), (8, 12), (4, 8)], 12),  # the third takes another's state
-        ([(16, 18), (16, 18), (14, 16)], 16),  # which comes too late for the last two rounds
+        ([(17, 18), (17, 18), (16, 17)], 17),  # which comes too late for the last two rounds
         ([(8, 12), (8, 12), (1, 2)], 12),  # one was away for long
         ([(1, 2), (8, 12)], 12),  # the newest is no loss to anybody
         ([(0, 4, 8, 12, 16, 20), (0, 4)], 20),
@@ -879,9 +881,12 @@ def test_what_the_run_has_left_behind_is_not_gone_back_to(new_store: bool) -> No
     assert (entries[0].round, entries[0].generation) == (5, 2)
 
 
-def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back() -> None:
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back(dies: bool) -> None:
     rig = begun(3)
     rig.dismiss(2)
+    if dies:  # before it has ended in order; a launcher does not start it again either
+        rig.kill(2)
     while rig.running[2]:
         for worker in range(3):
             rig.step(worker)
@@ -1081,6 +1086,73 @@ def test_a_run_that_is_stopped_begins_again_only_with_a_new_coordinator() -> Non
         dismiss(rig.members, 2)
 
 
+@pytest.mark.parametrize("end", ["kill", "hang"])
+def test_a_drain_ends_with_the_process_that_was_drained(end: str) -> None:
+    rig = begun(3)
+    rig.dismiss(1)
+    getattr(rig, end)(1)
+    rig.wait(3 * DEADLINE_S)
+    rig.enter(1)
+    assert phases(rig) == ["running", "joining", "running"]
+    assert view_of(rig.members).leaving == ()
+
+
+@pytest.mark.parametrize("have_ended", [True, False])
+def test_a_stop_outlasts_its_coordinator_only_with_a_process_of_that_time(have_ended: bool) -> None:
+    """Workers that end while the coordinator is away cannot tell it, and are started again."""
+    rig = begun(2)
+    dismiss(rig.members, None)
+    if have_ended:
+        rig.running, rig.listening = [False] * 2, [False] * 2
+    rig.restart()
+    rig.restart()
+    assert rig.members.is_stopping != have_ended
+    if have_ended:
+        rig.wait(KEEPALIVE_S + 1)
+        rig.enter(0, (7,))
+        rig.enter(1, (7,))
+        assert phases(rig) == ["running", "running"]
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_the_last_worker_is_named_when_it_hangs(answers: bool) -> None:
+    """It is never given up, so that nothing else would tell."""
+    rig = begun(2)
+    rig.kill(1)
+    rig.running[0] = answers
+    pass_time(rig, DEADLINE_S + 1, w0={"advance": 0})
+    assert note_of(rig.members).startswith("worker 0 is overdue, and still waited for: no")
+    rig.report(0)
+    rig.members.tick(rig.now)
+    assert note_of(rig.members) == ""
+
+
+def test_a_stop_says_which_busy_worker_it_waits_for() -> None:
+    rig = begun(2)
+    dismiss(rig.members, None)
+    pass_time(rig, 3, w0={"busy": Busy(number=1, reason="evaluation", at_most_s=60.0)}, w1=IDLE)
+    assert note_of(rig.members).startswith("worker 0 is busy with evaluation")
+
+
+def test_a_first_step_that_others_wait_for_is_named() -> None:
+    rig = begun(2)
+    pass_time(rig, 2 * DEADLINE_S, w0={"advance": 0, "starting": True}, w1=IDLE)
+    assert note_of(rig.members).startswith("the first step of worker 0 may take up to 600 s")
+
+
+def test_a_syncer_that_is_waited_for_is_not_called_a_worker() -> None:
+    rig = Rig(2, num_syncers=1)
+    rig.enter(0)
+    assert note_of(rig.members) == "1 of 3 are here; waiting for worker 1 and syncer 0"
+
+
+def test_a_checkpoint_after_the_last_round_is_refused() -> None:
+    """Its model would pass for that of the last round."""
+    rig = Rig(1, num_rounds=5)
+    with pytest.raises(EventRefused, match="has done 11 rounds, and the run has only 5"):
+        rig.members.join(rig.request(0, (9, 10, 11)), rig.now)
+
+
 def test_a_view_that_does_not_fit_the_run_is_refused() -> None:
     rig = begun(3)
     with pytest.raises(EventRefused, match="does not fit a run of 2 processes"):
@@ -1228,6 +1300,14 @@ def test_a_stopped_run_with_a_syncer_goes_on_from_each_ones_own_checkpoint() -> 
     log = rig.members.log
     assert (log.planned(4).workers, log.planned(9).workers) == ((0, 1), (0, 1))
     assert log.next_change > 9  # nobody joins a round that a learner has begun
+
+
+def test_a_stopped_run_has_not_ended_because_its_fastest_learner_has() -> None:
+    rig = _rig_with_syncer()
+    rig.leave(0, "finished")
+    dismiss(rig.members, None)
+    rig.leave(1, "drained")
+    assert rig.members.phase == "gathering"
 
 
 @pytest.mark.parametrize("was_trained", [False, True])

@@ -164,7 +164,7 @@ def test_a_resumed_run_has_its_workers_own_checkpoints_where_all_are_lost(tmp_pa
 
 
 def test_a_worker_that_died_before_it_could_leave_holds_up_no_checkpoint(tmp_path):
-    """It comes back to nothing that it could do, and ends."""
+    """Its next process takes part again."""
     faults = Faults(
         leaves=[LeaveAt(worker=1, start=5.5)],
         crashes=[CrashAt(worker=1, start=6.5, return_after=3)],

@@ -87,6 +87,8 @@ class Membership:
         self.seats = places_of(plan)
         self.losses: list[Loss] = []
         self.leaving: set[int] = set()  # told to end in order (`dismissal`)
+        self.were_leaving: set[int] = set()  # before a restart; holds if one of them is still there
+        self.overdue: dict[int, str] = {}  # places that are kept although their lease is over: why
         self._gathering_since_s: float | None = None
         self._last_heard_s = now_s
         self._pings: list[Ping] = []
@@ -139,6 +141,14 @@ class Membership:
                 f"run",
                 permanent=True,
             )
+        done = max(request.checkpoint_rounds, default=0) if request.role == "worker" else 0
+        if done > self.plan.num_rounds and request.generation >= self.generation:
+            raise EventRefused(
+                "configuration",
+                f"this worker has done {done} rounds, and the run has only {self.plan.num_rounds}; "
+                f"start all processes with {done} rounds or more",
+                permanent=True,
+            )
         seat = self._seat_for(request, now_s)
         if seat.alive and seat.nonce == request.nonce:
             return seat
@@ -152,8 +162,7 @@ class Membership:
             fresh.checkpoint_rounds = request.checkpoint_rounds
             fresh.generation = request.generation
             # A syncer's are no sign of training: it saves its start values before anybody trains.
-            if request.role == "worker" and max(request.checkpoint_rounds, default=0) > 0:
-                self.history = True
+            self.history = self.history or done > 0
         self.seats[seat.worker] = fresh
         self._heard(fresh, now_s)
         self.enter(fresh, "wait")
@@ -242,8 +251,6 @@ class Membership:
         seat = self.living(request)
         if not seat.alive:
             return
-        if request.cause in ("drained", "stopped") and not self.is_stopping:
-            self.leaving.discard(seat.worker)
         if request.cause == "finished":
             seat.phase, seat.suspicion, seat.settling = "finished", None, False
             self.revision += 1
@@ -261,13 +268,15 @@ class Membership:
         """Do what is due: end leases, dial lost connections, begin without missing workers."""
         self._ping_suspects(now_s)
         self._tell_of_busy(now_s)
-        if now_s - self._last_heard_s <= self.plan.deadline_s / 2:
-            for seat in self.seats:
-                reason = overdue(seat, now_s, self.plan, self._pace_of(seat))
-                if reason is not None and not is_irreplaceable(self.seats, seat):
-                    self._lose(seat, "hang", reason, now_s)
-            if not self.plan.num_syncers:  # beside syncers nobody needs another worker
-                self._leave_one_out(now_s)
+        hears, self.overdue = now_s - self._last_heard_s <= self.plan.deadline_s / 2, {}
+        for seat in self.seats:
+            reason = overdue(seat, now_s, self.plan, self._pace_of(seat))
+            if reason is not None and hears and not is_irreplaceable(self.seats, seat):
+                self._lose(seat, "hang", reason, now_s)
+            elif reason is not None:
+                self.overdue[seat.worker] = reason
+        if hears and not self.plan.num_syncers:  # beside syncers nobody needs another worker
+            self._leave_one_out(now_s)
         self._advance(now_s)
 
     def take_pings(self) -> list[Ping]:
@@ -308,6 +317,9 @@ class Membership:
         if seat.incarnation != request.incarnation or seat.phase == "lost":
             why = seat.reason or "a new process has taken its place"
             raise EventRefused("expelled", f"worker {worker} was given up: {why}", permanent=True)
+        if seat.settling and self.were_leaving:
+            self.leaving, self.were_leaving = self.leaving | self.were_leaving, set()
+            self.revision += 1
         return seat
 
     def _heard(self, seat: Seat, now_s: float) -> None:
@@ -430,6 +442,13 @@ class Membership:
             seat.never_saved = seat.entry.start == "seed" and not seat.rounds_completed
         seat.phase, seat.cause, seat.reason = "lost", cause, reason
         seat.attached, seat.settling, seat.suspicion, seat.entry = False, False, None, None
+        self.overdue.pop(seat.worker, None)
+        if seat.worker in self.leaving and cause in ("crash", "stopped") and self._goes_on():
+            seat.cause = "drained"  # all the same, so it is not awaited
+        if not self.is_stopping:  # a drain is not for the next process in this place
+            self.leaving.discard(seat.worker)
+        if len(self.were_leaving) < len(self.seats):
+            self.were_leaving.discard(seat.worker)
         if cause == "drained":
             self.log.end(seat.worker)
         else:
@@ -477,7 +496,9 @@ class Membership:
             if seat.phase == "joining":
                 self._send_back(seat)
         self.revision += 1
-        if any(seat.phase == "finished" for seat in workers):
+        # Beside syncers one learner may finish long before those that a stop has interrupted.
+        stopped = self.is_stopping and ("lost", "stopped") in {(s.phase, s.cause) for s in workers}
+        if any(s.phase == "finished" for s in workers) and not (stopped and self.plan.num_syncers):
             self.phase = "ended"
             self._turn_away()
         else:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Event, LogState, Status, View, WorkerStatus
+from gossamer.members.plan import Plan
 from gossamer.members.seats import Seat, rounds_to_go_on_from
 from gossamer.members.standstill import cut_from
 
@@ -38,16 +39,30 @@ def note_of(membership: Membership) -> str:
     plan, seats = membership.plan, membership.seats
     settling = [seat.worker for seat in seats if seat.settling]
     if settling:
-        return f"the coordinator has restarted and waits to hear from {_names(settling)}"
+        return f"the coordinator has restarted and waits to hear from {_names(settling, plan)}"
+    if overdue := list(membership.overdue):
+        return (
+            f"{_names(overdue, plan)} {'is' if len(overdue) == 1 else 'are'} overdue, and still "
+            f"waited for: {membership.overdue[overdue[0]]}; kill a process that hangs, and start "
+            f"it again"
+        )
+    busy = [
+        f"{s.role} {s.worker} is busy with {s.busy.reason}, for at most {s.busy.at_most_s:g} s"
+        for s in seats
+        if s.busy is not None and s.busy_told
+    ]
+    if busy:
+        return "; ".join(busy[:8]) + ": it is waited for where it is needed"
     if membership.is_stopping:
-        return "all processes end at their next boundary, as somebody has stopped the run"
+        note = "all processes end at their next boundary, as somebody has stopped the run"
+        return note if any(seat.alive for seat in seats) else ""
     if membership.phase == "gathering":
         ready = [s for s in seats if s.phase == "waiting" and s.attached]
         workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round
         if membership.history and workers and not any(s.checkpoint_rounds for s in workers):
             return (
                 f"the run has been trained before{_until(membership.log.newest_started)}, and none "
-                f"of {_names([seat.worker for seat in workers])} has a checkpoint of it: start one "
+                f"of {_names([s.worker for s in workers], plan)} has a checkpoint of it: start one "
                 f"that has one, or begin again from round 0 (stop the coordinator, and start it "
                 f"with --begin-again; launch a launched run again)"
             )
@@ -59,25 +74,24 @@ def note_of(membership: Membership) -> str:
             f"syncer {without[0]} has no checkpoint of the run, and nobody else has what it had "
             f"merged: start it where its folder is (--out); until then nothing is merged there"
         )
-    busy = [
-        f"{s.role} {s.worker} is busy with {s.busy.reason}, for at most {s.busy.at_most_s:g} s"
-        for s in seats
-        if s.busy is not None and s.busy_told
-    ]
-    if busy:
-        return "; ".join(busy[:8]) + ": it is waited for where it is needed"
+    running = [s for s in seats if s.phase == "running"]
+    starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
+    if starting and any(s.waiting_for_peer for s in running):
+        most_s = max(plan.first_step_s, plan.deadline_s)
+        return f"the first step of {_names(starting, plan)} may take up to {most_s:g} s"
     queue = [s.worker for s in waiting]
     first = membership.log.next_change + membership.unheard_rounds  # of one that joins now
     if membership.phase == "running" and queue and first >= plan.num_rounds:
-        return f"{_names(queue)} came too late for the last rounds, and wait for the end"
+        return f"{_names(queue, plan)} came too late for the last rounds, and wait for the end"
     for seat in waiting:
         if membership.phase == "running" and (peers := cut_from(seats, seat)):
             return (
-                f"worker {seat.worker} waits until it and {_names(peers)} can reach each other: "
-                f"look at firewalls, routes and --advertise"
+                f"worker {seat.worker} waits until it and {_names(peers, plan)} can reach each "
+                f"other: look at firewalls, routes and --advertise"
             )
     if membership.phase == "running" and queue:
-        return f"{_names(queue)} wait for a donor (at most {plan.joiners_per_donor} joiners each)"
+        waits = f"{_names(queue, plan)} {'waits' if len(queue) == 1 else 'wait'}"
+        return f"{waits} for a donor (at most {plan.joiners_per_donor} joiners each)"
     return ""
 
 
@@ -85,7 +99,7 @@ def _who_is_missing(membership: Membership, ready: list[Seat]) -> str:
     """Return how many are here to begin, for whom they wait, and how to go on without those."""
     plan = membership.plan
     absent = [seat for seat in membership.awaited if seat not in ready]
-    names = _names([seat.worker for seat in absent])
+    names = _names([seat.worker for seat in absent], plan)
     note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
     if not ready and membership.log.newest_started >= plan.num_rounds - 1:
         return f"{note}; if they have finished the last round, the run is over"
@@ -103,10 +117,14 @@ def _until(round_index: int) -> str:
     return f" (up to round {round_index})" if round_index >= 0 else ""
 
 
-def _names(workers: list[int]) -> str:
-    shown = ", ".join(str(worker) for worker in workers[:8])
-    more = f" and {len(workers) - 8} more" if len(workers) > 8 else ""
-    return f"{'worker' if len(workers) == 1 else 'workers'} {shown}{more}"
+def _names(places: list[int], plan: Plan) -> str:
+    groups = []
+    for role, first in (("worker", 0), ("syncer", plan.num_workers)):
+        indices = [str(place - first) for place in places if plan.role_of(place) == role]
+        more = f" and {len(indices) - 8} more" if len(indices) > 8 else ""
+        if indices:
+            groups.append(f"{role}{'s' * (len(indices) > 1)} {', '.join(indices[:8])}{more}")
+    return " and ".join(groups)
 
 
 def view_of(membership: Membership) -> View:

@@ -149,6 +149,8 @@ class Participant(ABC):
             except OutOfSync as error:
                 self._in_method, self._was_given_up = False, True
                 self._tell("out_of_sync", {"reason": str(error)})
+                if self.place in self._newest_view().leaving:
+                    raise Interrupted("given up before it could end in order") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()
                 self.progress.round_started = -1  # or it would seem to take part already

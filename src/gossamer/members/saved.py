@@ -36,6 +36,7 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
         with_leases: for a clock that goes on from the same time, as a simulated one does. Otherwise
             all leases begin anew.
     """
+    is_unheard = any(seat.settling for seat in membership.seats)
     leases = {"leases": [seat.lease() for seat in membership.seats]} if with_leases else {}
     return {
         **leases,
@@ -48,7 +49,7 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
         "log": membership.log.dump(),
         "seats": [seat.dump() for seat in membership.seats],
         "losses": [loss.model_dump(mode="json") for loss in membership.losses],
-        "leaving": sorted(membership.leaving),
+        "leaving": sorted(membership.leaving.union(membership.were_leaving if is_unheard else ())),
     }
 
 
@@ -66,8 +67,8 @@ def load(plan: Plan, saved: dict[str, Any], *, now_s: float, settled: bool = Fal
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
     membership.seats = [Seat.load(seat, now_s) for seat in saved["seats"]]
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
-    if any(seat.alive for seat in membership.seats):  # otherwise it was stopped, and goes on now
-        membership.leaving = set(saved.get("leaving", ()))
+    # Processes may have ended in order meanwhile; new ones are there to go on.
+    (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
     for seat, lease in zip(membership.seats, saved.get("leases", ()), strict=False):
         seat.resume(lease)
     for seat in membership.seats:

@@ -288,17 +288,16 @@ def rounds_to_go_on_from(
 
 
 def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int | None:
-    """Return the round to go on from: the newest one, if more than half of the workers have it.
+    """Return the round to go on from: the newest one, or at the earliest the one before it.
 
-    The others take a donor's state, so that nobody trains again what most have saved. Where no more
-    than half have the newest round, or a donor's state would come too late for the run's end, all
-    go back to the round before. Older checkpoints do not count: a worker that has no others was
-    lost before.
+    Workers without it take a donor's state. All go back by one round if more have that one, unless
+    over half as many have the newest and a donor's state comes in time for the run's end. Older
+    checkpoints do not count, however many have them: those workers may have been lost long before.
     """
     held = [set(rounds) for rounds in checkpoints]
-    newest = sorted(set().union(*held))[-2:]
-    if not newest:
+    newest = max(set().union(*held), default=None)
+    if newest is None:
         return None
-    before, last = (sum(completed in own for own in held) for completed in (newest[0], newest[-1]))
-    can_join = newest[-1] + LEAD_ROUNDS < num_rounds
-    return newest[-1] if last >= before or (can_join and 2 * last > before) else newest[0]
+    before, last = (sum(completed in own for own in held) for completed in (newest - 1, newest))
+    can_join = newest + LEAD_ROUNDS < num_rounds
+    return newest if last >= before or (can_join and 2 * last > before) else newest - 1
