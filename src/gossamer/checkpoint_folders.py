@@ -150,8 +150,11 @@ def remove(folder: Path) -> None:
     shutil.rmtree(folder.rename(hidden))
 
 
-def sweep(root: Path, stem: str = "round-") -> None:
-    """Remove what killed processes have left incomplete in `root`. Only for the one that has it."""
+def sweep(root: Path, stem: str = "round-") -> list[Path]:
+    """Remove what killed processes have left incomplete in `root`. Only for the one that has it.
+
+    Returns the checkpoints among that which had their name, but no `state.json`.
+    """
     for former in root.glob(f".{stem}*{_REPLACED}"):
         folder = root / former.name.removeprefix(".").removesuffix(_REPLACED)
         if folder.exists():
@@ -164,6 +167,7 @@ def sweep(root: Path, stem: str = "round-") -> None:
             shutil.rmtree(path)
         else:
             path.unlink()
+    return incomplete
 
 
 class FolderLock:

@@ -15,9 +15,9 @@ import torch
 from gossamer.checkpoint_folders import FolderLock, read_sealed
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.export import syncer_folder, worker_folder
+from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
 from gossamer.cluster.job import Job
-from gossamer.cluster.tensor_file import write_tensors
+from gossamer.cluster.tensor_file import read_tensors, write_tensors
 from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
@@ -84,6 +84,32 @@ def test_an_empty_or_missing_file_is_damage_too(tmp_path: Path, name: str) -> No
     (tmp_path / "round-000003" / name).unlink()
     checkpoints = WorkerCheckpoints(tmp_path)
     assert checkpoints.offer() == (RUN, 0, (1,))
+
+
+def test_a_checkpoint_without_its_state_file_is_named_when_it_is_removed(tmp_path: Path) -> None:
+    save(tmp_path, 1, 2).release()
+    (tmp_path / "round-000002/state.json").unlink()
+    told: list[str] = []
+    WorkerCheckpoints(tmp_path, RUN, warn=told.append).sweep()
+    assert len(told) == 1 and "round-000002 has no state.json" in told[0]
+
+
+def test_a_damaged_checkpoint_is_not_exported(tmp_path: Path) -> None:
+    save(worker_folder(tmp_path, 0), 1, 2)
+    flip(worker_folder(tmp_path, 0) / "round-000002/worker.safetensors", -9)
+    out = export_averaged(tmp_path, JOB, tmp_path / "model")
+    assert all((values == 1).all() for _, values in read_tensors(out / "model.safetensors"))
+
+
+def test_fewer_workers_do_not_go_on_without_the_only_one_with_the_newest_state(
+    tmp_path: Path,
+) -> None:
+    save(worker_folder(tmp_path, 0), 4, 5)
+    save(worker_folder(tmp_path, 1), 5, 6)
+    assert first_round(tmp_path, 1, 50) == (RUN, 5)  # a round ahead, as at any kill
+    save(worker_folder(tmp_path, 2), 32, 33)
+    with pytest.raises(ConfigError, match=r"round 33.*worker-002.*--workers 3"):
+        first_round(tmp_path, 2, 50)
 
 
 def test_what_payloads_have_lost_is_saved_and_in_no_donation(tmp_path: Path) -> None:

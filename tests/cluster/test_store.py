@@ -169,6 +169,18 @@ def test_damage_is_an_error_that_says_so(tmp_path: Path) -> None:
         Store(path).load()
 
 
+def test_a_flipped_bit_in_the_state_is_noticed(tmp_path: Path) -> None:
+    path = tmp_path / "run.sqlite"
+    store = Store(path)
+    store.save(1, {"newest_started": 310})
+    store.close()
+    path.write_bytes(path.read_bytes().replace(b":310}", b":110}"))
+    store = Store(path)
+    with pytest.raises(CheckpointError, match=r"checksum is wrong; remove it"):
+        store.load()
+    store.close()
+
+
 def test_a_full_disk_is_an_error_and_keeps_the_version(tmp_path: Path) -> None:
     store = Store(tmp_path / "run.sqlite")
     store.save(1, {"version": 1})

@@ -217,7 +217,8 @@ class Checkpoints:
             return
         self._hold()
         if self._lock is not None:
-            sweep(self.root, self.stem)
+            for folder in sweep(self.root, self.stem):
+                self._warn(f"{folder} has no state.json; this checkpoint is removed")
 
     def write(self, snapshot: Snapshot) -> Path:
         """Write a checkpoint, complete or not at all, and remove old ones.

@@ -57,14 +57,15 @@ def _newest_models(run: Path) -> list[Path]:
     """
     if files := sorted(run.glob(f"worker-*/{FINAL}")):
         return files
-    saved = [complete(worker) for worker in sorted(run.glob("worker-*"))]
-    common = set.intersection(*map(set, saved)) if saved else set()
+    folders = sorted(run.glob("worker-*"))
+    whole = [set(WorkerCheckpoints(folder).numbers()) for folder in folders]
+    common = set.intersection(*whole) if whole else set()
     if not common:
         raise ConfigError(
             f"{run} has no worker-NNN/{FINAL}, and no round whose checkpoint all workers have "
             f"there; copy their folders to it"
         )
-    return [checkpoints[max(common)] / WorkerCheckpoints.file for checkpoints in saved]
+    return [complete(folder)[max(common)] / WorkerCheckpoints.file for folder in folders]
 
 
 def export_averaged(run: Path, job: Job, out: Path) -> Path:

@@ -1,14 +1,15 @@
 """The coordinator's store: an SQLite file with the state of one run, and a log of its events.
 
-The state is JSON, and is written in one transaction with the events. A process that is killed loses
-nothing that was saved. A power failure may lose the newest `lazy` saves; the version before them is
-then complete.
+The state is JSON with a checksum, and is written in one transaction with the events. A process that
+is killed loses nothing that was saved. A power failure may lose the newest `lazy` saves; the
+version before them is then complete.
 """
 
 from __future__ import annotations
 
 import json
 import sqlite3
+import zlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from gossamer.errors import CheckpointError, ConfigError
 APPLICATION_ID = 0x476F7373  # "Goss"
 SCHEMA_VERSION = 1
 ADDRESS_SUFFIX = ".address"
+_WITHOUT = "the coordinator then gets the run from its workers"
 
 _SCHEMA = f"""
 PRAGMA journal_mode = WAL;
@@ -75,7 +77,9 @@ class Store:
                     f"the coordinator cannot write to {path}: {error}; name a file on a local disk "
                     f"that has room"
                 ) from None
-            raise CheckpointError(f"{path} is no coordinator's file: {error}") from None
+            raise CheckpointError(
+                f"{path} is no coordinator's file: {error}; name another one: {_WITHOUT}"
+            ) from None
         except (ConfigError, CheckpointError):
             self._db.close()
             raise
@@ -103,7 +107,9 @@ class Store:
             row = self._db.execute("SELECT document FROM state").fetchone()
             return None if row is None else _document(row[0])
         except (sqlite3.DatabaseError, ValueError) as error:
-            raise CheckpointError(f"{self.path} cannot be read: {error}") from None
+            raise CheckpointError(
+                f"{self.path} cannot be read: {error}; remove it: {_WITHOUT}"
+            ) from None
 
     def save(
         self,
@@ -121,6 +127,7 @@ class Store:
         Raises `CheckpointError` where the disk is full or gone.
         """
         text = json.dumps(document, separators=(",", ":"))
+        text += f"\n{zlib.crc32(text.encode())}"
         rows = [(revision, kind, json.dumps(fields)) for kind, fields in events]
         try:
             self._db.execute(f"PRAGMA synchronous = {'NORMAL' if lazy else 'FULL'}")
@@ -150,6 +157,9 @@ class Store:
 
 
 def _document(text: str) -> dict[str, Any]:
+    text, _, checksum = text.partition("\n")
+    if checksum not in ("", str(zlib.crc32(text.encode()))):  # earlier versions wrote none
+        raise ValueError("its checksum is wrong")
     document = json.loads(text)
     if not isinstance(document, dict):
         raise ValueError("the state is not an object")

@@ -242,17 +242,26 @@ def first_round(
 
     Beside syncers each worker goes on from its own newest checkpoint: the latest of these.
 
-    Raises `ConfigError` where workers have checkpoints of a run, and a syncer has none of it.
+    Raises `ConfigError` where workers have checkpoints of a run, and a syncer has none of it, and
+    where only the folders of further workers have its newest state.
     """
     from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
     from gossamer.members.seats import Seat, rounds_to_go_on_from
 
-    offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in range(workers)]
+    places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
+    offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
     seats = [
         Seat(worker, "worker", checkpoint_rounds=offer.numbers, generation=offer.generation)
         for worker, offer in enumerate(offers)
     ]
-    rounds = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=not syncers)
+    of_all = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=not syncers)
+    if of_all and (first := min(of_all)) >= workers:
+        raise ConfigError(
+            f"the run has reached round {of_all[first]} in {worker_folder(folder, first)}, which "
+            f"{workers} workers would leave behind; resume with --workers {first + 1} until the "
+            f"others have saved that state, or move that folder away to do without it"
+        )
+    rounds = rounds_to_go_on_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
     run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
     if rounds is None or not run_ids:
         return None
