@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
@@ -22,6 +23,7 @@ from gossamer import cli
 from gossamer.cluster.book import Book
 from gossamer.cluster.checkpoint import WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.coordinator import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
 from gossamer.cluster.job import Job
 from gossamer.cluster.launch import Supervisor, describe_exit, parse_event, start_here
@@ -30,10 +32,11 @@ from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.commands.init import KINDS
 from gossamer.commands.launch import _as_launched
-from gossamer.commands.processes import _coordinated, prepare_process
+from gossamer.commands.launching import LaunchPlan, RecipeSession
+from gossamer.commands.processes import _coordinated, prepare_process, run_process
 from gossamer.config import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.deployment import job_of, line_of
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, Interrupted
 from gossamer.members.messages import Status, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.preparing import prepare
@@ -338,6 +341,36 @@ def supervise(
         tell=lambda worker, kind, fields: told.append((worker, kind, fields)),
     )  # fmt: skip
     return supervisor, starter, told
+
+
+async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    recipe = recipe_of()
+    folder = RunFolder.create(tmp_path / "run", recipe)
+    places = SimpleNamespace(listen="127.0.0.1:0")
+    session = RecipeSession(LaunchPlan(recipe, job_of(recipe), folder), places, ClusterView(""))
+    session._supervisor, _, _ = supervise({0: [0], 1: [None]}, stops=False)
+    coordinator = session._coordinator = Coordinator(session._settings)
+    await coordinator.start()
+    coordinator.membership.seats[1].cause = "hang"
+    coordinator.ended.set()
+    monkeypatch.setattr("gossamer.commands.session.REFRESH_S", 0.01)
+    await session._supervise()
+    await coordinator.close(0.0)
+    folder.close()
+    assert "worker 1 is killed, as it hangs" in capsys.readouterr().err
+
+
+def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python would wait for that thread at its exit."""
+
+    async def run() -> None:
+        raise Interrupted("stopped")
+
+    monkeypatch.setattr("os._exit", sys.exit)
+    with pytest.raises(SystemExit, match="130"):
+        run_process(SimpleNamespace(run=run, hangs=True), "", tied=False, json=False)
 
 
 async def test_who_dies_is_started_again_until_it_has_finished() -> None:

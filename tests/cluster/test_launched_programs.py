@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,11 +20,12 @@ from gossamer.cluster.certs import Credentials, issue
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import SiteProgram
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.commands.launched_program import new_run, stopped_run
+from gossamer.commands.launched_program import ProgramSession, new_run, stopped_run
 from gossamer.commands.placing import Needs, _issued, places_of
 from gossamer.commands.status import _certificates_of
 from gossamer.config import build_recipe
 from gossamer.errors import ConfigError
+from gossamer.members.seats import Seat
 from gossamer.report.run_folder import RunFolder
 
 PROGRAM = str(Path(__file__).with_name("site_program.py"))
@@ -186,6 +188,14 @@ def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) 
         folder = _issued(tmp_path / "certs", Needs(workers, syncers=1))
     for name in ("coordinator", "worker-0", "worker-1", "syncer-0"):
         Credentials.load(folder, name)
+
+
+def test_programs_that_resume_after_the_last_round_may_write_their_results() -> None:
+    """The run has ended as soon as they have joined; only those without that state are late."""
+    session = Mock(_workers=range(2), _finished=set(), _ended_s=None)
+    session._coordinator.membership.seats = [Seat(0, "worker", phase="running"), Seat(1, "worker")]
+    ProgramSession._let_end(session)
+    session._supervisor.end.assert_called_once_with({1})
 
 
 def test_each_worker_on_this_machine_has_gpus_of_its_own(

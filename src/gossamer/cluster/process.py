@@ -67,6 +67,7 @@ class Process(Participant):
 
     index: int  # among those of its role
     run_id: str
+    hangs = False  # in a step that it was given up for
     root: Path | None = None  # its folder, where it writes
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
@@ -150,11 +151,8 @@ class Process(Participant):
         """
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._leave_folder)  # when the others were told of the end
-            self._client = Client(
-                self._link.coordinator,
-                credentials=self._link.credentials,
-                keepalive_s=self.job.keepalive_s,
-            )
+            where, credentials = self._link.coordinator, self._link.credentials
+            self._client = Client(where, credentials=credentials, keepalive_s=self.job.keepalive_s)
             stack.push_async_callback(self._client.close)
             await self._open(stack)
             stack.push_async_callback(self._close)
@@ -324,7 +322,7 @@ class Process(Participant):
         for warning in reply.warnings:
             self._events("warning", {"message": warning})
         if reply.view.run_id != self.run_id:  # the coordinator was replaced since `_open`
-            await self._client.leave("stopped", "it has joined another run, and begins anew")
+            await self._client.leave("stopped", "it joins again, as the run here has changed")
             raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
         self.incarnation, self._report_every_s = reply.incarnation, reply.report_every_s
         self.apply(reply.view)
@@ -459,7 +457,9 @@ class Process(Participant):
                 "not ended; it joins again when it has. If it hangs, stop this process and start "
                 "it again. The calls that its threads are in were printed to stderr",
             })  # fmt: skip
+            self.hangs = True
             await free
+            self.hangs = False
 
     def _tell(self, kind: str, fields: dict[str, Any]) -> None:
         self._events(kind, fields)

@@ -221,12 +221,12 @@ class ProgramSession(Session):
     def _show(self) -> None:
         super()._show()
         self._tell_rounds()
-        if self._coordinator.ended.is_set():
-            self._let_end()
 
     def _let_end(self) -> None:
         """End the programs that joined too late, and wait for the others."""
-        late = set(self._workers) - self._finished
+        seats = self._coordinator.membership.seats
+        writing = {s.worker for s in seats if s.phase == "running"}  # their results
+        late = set(self._workers) - self._finished - writing
         if self._ended_s is None:
             self._ended_s = time.monotonic()
             self._supervisor.end(late)

@@ -27,7 +27,7 @@ from gossamer.commands.options import (
 )
 from gossamer.commands.own_loops import SETTINGS, of_own_loops
 from gossamer.commands.stopping import handling_signals
-from gossamer.errors import ConfigError, Interrupted, TooLate
+from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.files import refuse_url
 from gossamer.report.event_lines import event_line
 from gossamer.shell import gossamer_command, needs_extra
@@ -369,6 +369,11 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
             raise
         tell_launcher("warning", {"message": str(error)})  # which has the others' results
         return
+    except (Interrupted, RunFailed) as error:
+        if process.hangs:  # Python would wait for that thread at its exit
+            print_note(f"{error}; its step still hangs")
+            os._exit(130 if isinstance(error, Interrupted) else 3)
+        raise
     if tied:
         tell_launcher("end", summary)
     elif json:
@@ -395,7 +400,10 @@ async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
         except asyncio.CancelledError:
             if not process.stopped:
                 raise
-    raise Interrupted("stopped; the same command continues from the newest checkpoint")
+    raise Interrupted(
+        "stopped without saving; the same command continues from a donor's state, or from the "
+        "newest checkpoint if there is one (`gossamer stop` and `drain` save first)"
+    )
 
 
 def _wait_for_launcher(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:

@@ -61,6 +61,7 @@ class Session(ABC):
         self._workers = range(settings.workers)
         self._restarts = restarts
         self._finished: set[int] = set()
+        self._killed: set[int] = set()
         self._losses: list[dict[str, Any]] = []
         self._stop = asyncio.Event()
 
@@ -127,6 +128,7 @@ class Session(ABC):
                 self._show()
                 if self._coordinator.ended.is_set():
                     self._supervisor.let_go()
+                    self._let_end()
                 elif missed := self._missed_for_good():
                     raise RunFailed(
                         f"{missed} has died too often, and the run cannot continue without it: "
@@ -147,6 +149,17 @@ class Session(ABC):
                 running.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await running
+
+    def _let_end(self) -> None:
+        """Kill the processes that hang when the run is over: they would never end."""
+        membership = self._coordinator.membership
+        for place in set(self._supervisor.alive) - self._killed:
+            seat = membership.seats[place]
+            is_given_up = seat.phase == "lost" and seat.cause in ("hang", "silent")
+            if is_given_up or place in membership.overdue:
+                self._killed.add(place)
+                self._view.say(f"{self._name(place)} is killed, as it hangs and the run is over")
+                self._supervisor.end([place], at_once=True)
 
     def _missed_for_good(self) -> str:
         """Return the process that the run needs and that is restarted no more; "" for none."""
