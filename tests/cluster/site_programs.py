@@ -99,8 +99,8 @@ def train(
             model.seen += 1
             try:
                 run.step(loss, num_samples=len(inputs))
-            except Interrupted as error:
-                tell(worker=worker, rank=rank, error=type(error).__name__)
+            except Interrupted:
+                tell(worker=worker, rank=rank, error="Interrupted")
             if run.rounds_completed > completed:
                 completed = run.rounds_completed
                 on_round(completed)

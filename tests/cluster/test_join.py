@@ -21,6 +21,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
+from gossamer import cli
 from gossamer.cluster.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.clock import Clock
 from gossamer.cluster.control import Client
@@ -31,7 +32,7 @@ from gossamer.cluster.own_optimizer import OwnOptimizer
 from gossamer.cluster.pacing import Line
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.turns import EndOfPart
-from gossamer.errors import ConfigError, NonFiniteError, TooLate
+from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report
 from gossamer.methods import Method
@@ -341,6 +342,23 @@ def test_a_certified_place_at_a_fixed_port_is_known_before_with(tmp_path: Path) 
             while run.step(1.0):
                 pass
     assert run.summary["worker"] == 1
+
+
+def test_a_program_that_is_stopped_exits_with_130_and_without_a_traceback(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With another code, whatever restarts failed programs would undo a drain."""
+    method = gm.DiLoCo(inner_steps=1)
+    with (
+        coordinator(tmp_path, method, workers=1, rounds=10**6, linger_s=0.0) as address,
+        pytest.raises(Interrupted) as caught,
+        gm.join(address, method=method, model=nn.Linear(1, 1)) as run,
+    ):
+        assert cli.run(["stop", address]) == 0
+        while run.step():
+            pass
+    assert isinstance(caught.value, SystemExit) and caught.value.code == 130
+    assert "ended in order" in caplog.text
 
 
 @pytest.mark.parametrize("are_equal", [True, False])

@@ -305,8 +305,9 @@ class Run:
 
         The processes of a site each pass their own: the mean loss and the sum of the samples count.
 
-        Returns whether the run continues. Raises the error that ended this worker's part. After the
-        end further steps are undone, so that the model stays the run's result.
+        Returns whether the run continues. Raises the error that ended this worker's part. After a
+        stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
+        caught. After the end further steps are undone, so that the model stays the run's result.
         """
         if self._has_told_of_end:
             warnings.warn(
@@ -419,8 +420,7 @@ class Run:
 
     def _raise_failure(self) -> None:
         assert self._own.outcome is not None
-        if self._own.outcome.error is not None:
-            raise self._own.outcome.error
+        self._own.outcome.raise_error()
 
     def _leave(self, error: BaseException | None = None) -> None:
         """Stop the network's thread, and wait until it has ended.

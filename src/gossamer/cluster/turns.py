@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from gossamer.errors import GossamerError
+from gossamer.errors import GossamerError, Interrupted
 from gossamer.members.participant import Stopped
+
+_log = logging.getLogger(__name__)
+
+
+class _Dismissed(Interrupted, SystemExit):
+    """A stop or drain. Uncaught, it ends the program as it ends a command: without a traceback."""
+
+    code = 130
 
 
 @dataclass(frozen=True)
@@ -31,6 +40,15 @@ class EndOfPart:
         if isinstance(error, GossamerError):  # its text is enough; the traceback is of a thread
             error = error.with_traceback(None)
         return cls(error=error) if error is not None else cls(done.result())
+
+    def raise_error(self) -> None:
+        """Raise the error, if there is one, in the user's thread."""
+        if isinstance(self.error, Interrupted):
+            told = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
+            _log.warning("interrupted: %s", told)
+            raise _Dismissed(told) from None
+        if self.error is not None:
+            raise self.error
 
 
 @dataclass(eq=False)
