@@ -15,10 +15,11 @@ from gossamer.cluster.addresses import is_loopback
 from gossamer.cluster.inbox import Inbox
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
-from gossamer.cluster.wire import Header
+from gossamer.cluster.wire import Header, Reply, pack_reply
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import (
+    CommError,
     InvariantViolated,
     LinkFailed,
     OutOfSync,
@@ -44,6 +45,23 @@ async def until(condition: Any) -> None:
     async with asyncio.timeout(10.0):
         while not condition():
             await asyncio.sleep(0.005)
+
+
+async def test_a_receiver_that_closes_during_its_first_answer_logs_no_traceback(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """gRPC sends a stream's headers twice if the write that takes them along is cancelled."""
+    async with two() as (first, second):
+
+        def pack(reply: Reply) -> bytes:
+            if reply.kind == "go":
+                asyncio.get_running_loop().call_soon(second.inbox.close)
+            return pack_reply(reply)
+
+        monkeypatch.setattr("gossamer.cluster.receiving.pack_reply", pack)
+        with pytest.raises(CommError):
+            await first.send(1, TAG, VALUES).delivered()
+    assert not [record for record in caplog.records if record.exc_info]
 
 
 async def test_a_connection_that_breaks_goes_on_where_it_was() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -51,11 +51,23 @@ class _Stream:
         task = asyncio.current_task()
         assert task is not None
         self.task = task
-        self.stopped = False
+        self.stopped = self._is_opening = False
 
     def stop(self) -> None:
         self.stopped = True
-        self.task.cancel()
+        if not self._is_opening:
+            self.task.cancel()
+
+    async def open(self, first_reply: Awaitable[None]) -> None:
+        """Write a reply that may be the first: if that is cancelled, gRPC repeats its headers."""
+        self._is_opening = True
+        try:
+            await first_reply
+        finally:
+            self._is_opening = False
+        if self.stopped:
+            self.task.cancel()
+            await asyncio.sleep(0)
 
 
 @dataclass(eq=False)
@@ -98,7 +110,7 @@ class Receiver:
                 entry = box.offer(header)
                 if entry.is_coming:
                     entry.stop = stream.stop
-                    await self._take(box, entry, context)
+                    await self._take(box, entry, context, stream)
                 await self._reply(context, Reply("accepted"))
             except Refused as refused:
                 await self._refuse(context, box, entry, stream, refused)
@@ -168,15 +180,17 @@ class Receiver:
             raise Refused(Reason.LIFE, f"worker {self.worker} has started again")
         return header
 
-    async def _take(self, box: Box, entry: IncomingMessage, context: Context) -> None:
+    async def _take(
+        self, box: Box, entry: IncomingMessage, context: Context, stream: _Stream
+    ) -> None:
         """Receive the rest of a payload and hand it over."""
         patience_s = 0.0  # who must wait hears of it at once: others can be sent meanwhile
         while not await box.admit(entry, patience_s):
-            await self._reply(context, Reply("progress", entry.received))
+            await stream.open(self._reply(context, Reply("progress", entry.received)))
             patience_s = self.limits.keepalive / 4
         if entry.error is not None:
             raise refusal_of(entry)
-        await self._reply(context, Reply("go", entry.received, self.life))
+        await stream.open(self._reply(context, Reply("go", entry.received, self.life)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         dog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled))
         try:
