@@ -26,6 +26,7 @@ from gossamer.cluster.coordinator import REVISIONS_A_LIFE, Coordinator, serve
 from gossamer.cluster.job import Job
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.worker import WorkerProcess
+from gossamer.comm.segments import EQUAL_WORK
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync, RunFailed
 from gossamer.members.messages import (
     PROTOCOL,
@@ -590,6 +591,18 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     (message,) = told
     assert message.startswith("cannot reach worker 2")
     assert message.endswith("if the run has ended, stop it")
+
+
+def test_a_joiner_that_begins_with_its_donors_outer_gradient_is_no_cause_for_a_warning() -> None:
+    """Streaming DiLoCo sends a fragment before the round's first step."""
+    told: list[str] = []
+    options = {"method": "streaming_diloco", "hyperparameters": {"inner_steps": 4}, "workers": 2}
+    job = make_job(options, lambda point, round_index: None)
+    process = WorkerProcess(job, ProcessLink("127.0.0.1:9"), events=lambda k, _: told.append(k))
+    for count, warnings in ((1, 0), (1, 0), (2, 0), (3, 1), (4, 1)):  # at each boundary
+        process.progress.records[EQUAL_WORK] = (count, float(count))
+        process._tell_equal_work()
+        assert len(told) == warnings
 
 
 async def test_another_configuration_is_refused_with_the_difference_named(tmp_path: Path) -> None:

@@ -73,6 +73,7 @@ class WorkerProcess(Process, Worker):
         self._method, self._moments = job.method, job.moments
         self._cut_off: tuple[int, ...] = ()  # peers in the last warning
         self._told_equal_work = False
+        self._equal_works = 0.0, 0.0  # records of it until each of the last two boundaries
         self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
         self._moments_of: int | None = None  # rounds of its checkpoint that it had moments from
         self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
@@ -390,8 +391,14 @@ class WorkerProcess(Process, Worker):
             self._copies.push()
 
     def _tell_equal_work(self) -> None:
-        """Warn once if two workers train on the same batches."""
-        if EQUAL_WORK in self.progress.records and not self._told_equal_work:
+        """Warn once if two workers have trained on the same batches in two rounds in a row.
+
+        In one round that means little: a joiner may send its donor's values before its first step.
+        """
+        before, last = self._equal_works
+        count, _ = self.progress.records.get(EQUAL_WORK, (0, 0.0))
+        self._equal_works = last, count
+        if before < last < count and not self._told_equal_work:
             self._told_equal_work = True
             self._warn(
                 "two workers have sent the same outer gradient: they train on the same batches, "
