@@ -70,7 +70,7 @@ class RunSettings(Settings):
         None,
         ge=0,
         description="rounds between checkpoints; left out: 1 between real processes, while a "
-        "simulation saves when it is stopped and at its end; 0: only when a simulation is stopped",
+        "simulation saves when it is stopped and at its end; 0: only when a run is stopped",
     )
     threads: int | None = Field(
         None,

@@ -663,6 +663,24 @@ def wait_for(path: Path, condition: Callable[[str], bool], process: Any) -> str:
 
 
 @pytest.mark.usefixtures("warm_python")
+def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> None:
+    log = folder / "log"
+    changes = ["train.rounds=9999", "run.checkpoint_every=5000", "measure.every=0"]
+    arguments = ["launch", "r.toml", "--out", "run", *(f"--set={change}" for change in changes)]
+    with log.open("w") as file:
+        launcher = subprocess.Popen([sys.executable, "-m", "gossamer", *arguments], stderr=file)
+    try:
+        wait_for(log, lambda text: "round 2/" in text, launcher)
+        launcher.terminate()
+        assert launcher.wait(PATIENCE_S) == 130
+    finally:
+        launcher.kill()
+    assert log.read_text().endswith("continue with: gossamer launch --resume run\n")
+    saved = max(int(path.name[6:]) for path in folder.glob("run/worker-*/round-*"))
+    assert saved >= RunFolder(folder / "run").events("round")[-1]["round"] >= 2
+
+
+@pytest.mark.usefixtures("warm_python")
 def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: Path) -> None:
     log = folder / "log"
     arguments = [

@@ -122,8 +122,11 @@ class Supervisor:
             if process := self._processes.get(worker):
                 process.kill() if at_once else process.stop()
 
-    async def stop(self, grace_s: float) -> list[int]:
-        """End all processes; kill those that take longer than `grace_s`, and return them."""
+    async def stop(self, grace_s: float, is_saving: Callable[[], bool] = bool) -> list[int]:
+        """End all processes; kill those that take longer than `grace_s`, and return them.
+
+        The grace begins when `is_saving` no longer returns True.
+        """
         self._stopping.set()
         for process in self._processes.values():
             process.stop()
@@ -131,6 +134,7 @@ class Supervisor:
         due = loop.time() + grace_s
         while self._processes and loop.time() < due:
             await asyncio.sleep(0.02)
+            due = loop.time() + grace_s if is_saving() else due
         late = self.alive
         for process in self._processes.values():
             process.kill()

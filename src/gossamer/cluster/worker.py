@@ -23,7 +23,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import shared_tensors
-from gossamer.errors import ConfigError, OutOfSync
+from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.donor import Donor
 from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
@@ -86,6 +86,15 @@ class WorkerProcess(Process, Worker):
         return self.place
 
     # ------------------------------------------------------------------------------ start and end
+
+    def end_after_round(self) -> bool:
+        every, completed = self.job.checkpoint_every, self.progress.rounds_completed
+        unsaved = completed % every if every else completed
+        saves = self.root is not None and not self._method.num_syncers  # syncers have their own
+        if unsaved and saves and self._in_method and not self._saves_and_ends:
+            self._saves_and_ends = True
+            self._warn(f"round {completed} is not saved: ending after this round (again: at once)")
+        return self._saves_and_ends
 
     async def _close(self) -> None:
         self._end_training()
@@ -162,6 +171,9 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._tell_cut_off()
+            if self._saves_and_ends and progress.repeats and not self._client.connected:
+                self.stop()  # a peer has ended first, and only the coordinator could leave it out
+                raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
             moved = self._transport.counters.bytes_sent + self._transport.counters.bytes_received
             standing = Standing(
                 round_started=progress.round_started,

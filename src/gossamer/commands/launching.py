@@ -68,6 +68,15 @@ class RecipeSession(Session):
         self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
+        self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
+        if self._saves_at_stop:
+            self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
+
+    def _is_saving(self) -> bool:
+        membership = self._coordinator.membership
+        running = {seat.worker for seat in membership.seats if seat.phase == "running"}
+        trains = running.intersection(self._supervisor.alive).difference(membership.overdue)
+        return self._saves_at_stop and bool(trains)
 
     def _program(self, place: int, coordinator: str) -> Program:
         folder, num_workers = self._plan.folder.path.resolve(), len(self._workers)

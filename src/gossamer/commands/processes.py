@@ -392,18 +392,19 @@ async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
             process.stop()
             main.cancel()
 
+    def stop_saved() -> None:
+        if not process.end_after_round():
+            stop()
+
     if tied:
         threading.Thread(target=_wait_for_launcher, args=(loop, stop), daemon=True).start()
-    with signals_call(stop):
+    with signals_call(stop_saved):
         try:
             return await process.run()
         except asyncio.CancelledError:
             if not process.stopped:
                 raise
-    raise Interrupted(
-        "stopped without saving; the same command continues from a donor's state, or from the "
-        "newest checkpoint if there is one (`gossamer stop` and `drain` save first)"
-    )
+    raise Interrupted("stopped; the same command continues from the newest checkpoint")
 
 
 def _wait_for_launcher(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]) -> None:
@@ -430,7 +431,8 @@ def tell_people(
     kind: str, fields: dict[str, Any], *, name: Callable[[int], str] = "worker {}".format
 ) -> None:
     """Write an event as one line to stderr, with the time; `name` as in `event_line`."""
-    print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
+    with contextlib.suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
+        print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
 
 
 def _log_with_times() -> None:

@@ -138,7 +138,7 @@ class Session(ABC):
                 failed.result()
             if self._stop.is_set():
                 self._view.say(self.stopping)
-                late = await self._supervisor.stop(STOP_GRACE_S)
+                late = await self._supervisor.stop(STOP_GRACE_S, self._is_saving)
                 if late:
                     names = ", ".join(self._name(place) for place in late)
                     self._view.say(f"{self.too_late}: {names}")
@@ -149,6 +149,10 @@ class Session(ABC):
                 running.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await running
+
+    def _is_saving(self) -> bool:
+        """Return whether a stopped worker may be completing its round, to save it."""
+        return False
 
     def _let_end(self) -> None:
         """Kill the processes that hang when the run is over: they would never end."""

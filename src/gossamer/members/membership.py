@@ -261,9 +261,10 @@ class Membership:
             seat.phase, seat.suspicion, seat.settling = "finished", None, False
             self.revision += 1
         else:
+            was_told = seat.worker in self.leaving
             self._lose(seat, request.cause, request.reason, now_s)
-            if seat.cause == "drained" and not self._goes_on():
-                seat.cause = "stopped"  # with the run: it has the newest state, and is awaited
+            if seat.cause == "drained" and not (was_told and self._goes_on()):
+                seat.cause = "stopped"  # with the run, or by a signal: it is awaited
         self._advance(now_s)
 
     def heard_until(self, time_s: float) -> None:

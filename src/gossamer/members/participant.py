@@ -33,6 +33,7 @@ class Participant(ABC):
     progress: Progress
     _transport: ParticipantTransport
     _peers: Peers
+    _saves_and_ends = False  # at its next boundary, as its user has asked
 
     def __init__(self) -> None:
         self._view: View | None = None
@@ -133,6 +134,13 @@ class Participant(ABC):
 
     # ----------------------------------------------------------------------------------- life
 
+    def end_after_round(self) -> bool:
+        """Save and end at the next boundary, if ending now would lose completed rounds.
+
+        Returns False if it would not.
+        """
+        return False
+
     def cause_of(self, error: BaseException) -> LeaveCause:
         """Return the cause that the coordinator is told if `take_part` ends with this error."""
         if isinstance(error, Interrupted):  # it was dismissed
@@ -155,7 +163,7 @@ class Participant(ABC):
             except OutOfSync as error:
                 self._in_method, self._was_given_up = False, True
                 self._tell("out_of_sync", {"reason": str(error)})
-                if self.place in self._newest_view().leaving:
+                if self._saves_and_ends or self.place in self._newest_view().leaving:
                     raise Interrupted("given up before it could end in order") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()

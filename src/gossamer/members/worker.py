@@ -116,10 +116,11 @@ class Worker(Participant):
         await self._transport.settled()
 
     def _is_last(self, state: MethodState) -> bool:
-        """Return whether this worker was dismissed, and ends at this boundary before the others."""
+        """Return whether this worker ends in order at this boundary, before the run's end."""
         assert self._ctx is not None
         index = state.rounds_completed
-        return index < self._ctx.num_rounds and is_dismissed(self._newest_view(), self.place, index)
+        is_due = self._saves_and_ends or is_dismissed(self._newest_view(), self.place, index)
+        return is_due and index < self._ctx.num_rounds
 
     async def _end_in_order(self, state: MethodState) -> Interrupted:
         """Finish sending, and return the error with which a dismissed worker ends."""
