@@ -16,12 +16,14 @@ from pathlib import Path
 
 # Read on import, here and in the tests' programs. Threads that spin take the other tests' cores.
 os.environ.update(OMP_WAIT_POLICY="PASSIVE", OMP_NUM_THREADS="1")
+gc.disable()  # until the tests are collected: what is imported stays
 
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
 
 import warm_python as warm
+from gossamer.collector import YOUNG_MAX
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 torch.set_num_threads(1)
@@ -73,7 +75,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_finish() -> None:
     """Leave torch's objects out of garbage collections, which take a fifth of a second else."""
     gc.freeze()
-    gc.set_threshold(10_000)  # as in `light_collector`, which leaves frozen objects alone
+    gc.set_threshold(YOUNG_MAX)  # by which `light_collector` knows that there is nothing to do
+    gc.enable()
 
 
 def pytest_runtest_teardown() -> None:

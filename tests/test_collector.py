@@ -22,6 +22,7 @@ def as_it_was() -> Iterator[None]:
     thresholds = gc.get_threshold()
     gc.disable()  # it shall look when it is told to
     gc.unfreeze()  # what `conftest.py` has frozen
+    gc.set_threshold(700)  # and has set
     yield
     gc.enable()
     gc.freeze()

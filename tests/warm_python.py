@@ -127,6 +127,7 @@ def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
         return
+    gc.disable()  # what is imported stays
     import importlib
     import pkgutil
 
@@ -135,6 +136,7 @@ def _import_all() -> None:
 
     import gossamer
     from gossamer.cluster.job import Job
+    from gossamer.collector import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.training.problems import TinyMLP
     from gossamer.training.settings import Training
@@ -146,6 +148,8 @@ def _import_all() -> None:
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)
     gc.freeze()  # no forked process looks at all this again, or has pages of its own for it
+    gc.set_threshold(YOUNG_MAX)  # as in `conftest.py`
+    gc.enable()
 
 
 def _keep(line: socket.socket) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_YOUNG_MAX = 10_000  # new objects between two collections; Python's default is 700
+YOUNG_MAX = 10_000  # new objects between two collections; Python's default is 700
 
 
 @contextmanager
@@ -17,15 +17,16 @@ def light_collector() -> Iterator[None]:
     after each few thousand the collector would scan all objects. That takes more than half of the
     time of a simulation without numerics, and stops a worker's network for a tenth of a second.
 
-    Has no effect within another `light_collector`, or if the program has frozen its objects itself.
+    Has no effect within another `light_collector`, or if the program has frozen its objects or set
+    this threshold itself.
     """
-    if gc.get_freeze_count():
+    thresholds = gc.get_threshold()
+    if thresholds[0] == YOUNG_MAX or gc.get_freeze_count():  # counting them takes 30 ms
         yield
         return
-    thresholds = gc.get_threshold()
     gc.freeze()
-    if 0 < thresholds[0] < _YOUNG_MAX:
-        gc.set_threshold(_YOUNG_MAX, *thresholds[1:])
+    if 0 < thresholds[0] < YOUNG_MAX:
+        gc.set_threshold(YOUNG_MAX, *thresholds[1:])
     try:
         yield
     finally:
