@@ -64,7 +64,7 @@ def _wants_tls(address: str) -> str:
 
 
 def _context(credentials: Credentials | None) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default reads the system's authorities
     context.set_alpn_protocols(["h2"])
     if credentials is None:  # to find out whether the other end speaks TLS at all
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
