@@ -189,6 +189,11 @@ class TransformerBlock(nn.Module):
         return x + self.feed_forward(self.feed_forward_norm(x))  # type: ignore[no-any-return]  # as above
 
 
+def _drawn(weight: Tensor, *, std: float) -> Tensor:
+    """Fill it, unless it has no storage: for that PyTorch would import its compiler."""
+    return weight if weight.is_meta else nn.init.normal_(weight, std=std)
+
+
 class Llama(nn.Module):
     """A decoder of the given shape: tokens int64 [B, T] to logits [B, T, V].
 
@@ -200,7 +205,8 @@ class Llama(nn.Module):
     def __init__(self, shape: LlamaShape) -> None:
         super().__init__()
         self.shape = shape
-        self.embedding = nn.Embedding(shape.vocab_size, shape.dim)
+        rows = _drawn(torch.empty(shape.vocab_size, shape.dim), std=1.0)
+        self.embedding = nn.Embedding(shape.vocab_size, shape.dim, _weight=rows)
         self.layers = nn.ModuleList(TransformerBlock(shape) for _ in range(shape.num_layers))
         self.norm = RMSNorm(shape.dim, shape.norm_eps)
         self.head = nn.Linear(shape.dim, shape.vocab_size, bias=False)
@@ -216,7 +222,7 @@ class Llama(nn.Module):
             if parameter.ndim == 1:
                 continue  # norm weights start at one
             into_residual = name.endswith(("attention.output.weight", "feed_forward.down.weight"))
-            nn.init.normal_(parameter, std=residual_std if into_residual else 0.02)
+            _drawn(parameter, std=residual_std if into_residual else 0.02)
 
     def _rotation(self, length: int, like: Tensor) -> Tensor:
         """The rotary table for the first `length` positions, made again where it does not fit."""
