@@ -140,6 +140,7 @@ def _import_all() -> None:
     from gossamer.methods import DiLoCo
     from gossamer.training.problems import TinyMLP
     from gossamer.training.settings import Training
+    from gossamer.training.text import TextTask
 
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
         if module.name not in ("gossamer.__main__", "gossamer.integrations"):
@@ -147,6 +148,8 @@ def _import_all() -> None:
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)
+    TextTask().read()  # both are kept, and take a quarter of a second in each process otherwise
+    gossamer.cli.parser()
     gc.freeze()  # no forked process looks at all this again, or has pages of its own for it
     gc.set_threshold(YOUNG_MAX)  # as in `conftest.py`
     gc.enable()

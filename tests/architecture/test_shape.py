@@ -7,6 +7,7 @@ only become shorter.
 from __future__ import annotations
 
 import ast
+import functools
 import importlib
 import inspect
 import pkgutil
@@ -45,6 +46,8 @@ SECTIONS = ("Best for", "Source", "Update", "Symbols", "Departures", "Reduces to
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
+parsed = functools.cache(ast.parse)  # several tests read each file
+
 
 def functions(tree: ast.AST) -> Iterator[Function]:
     return (n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
@@ -73,7 +76,7 @@ def is_broad(handler: ast.ExceptHandler) -> bool:
 
 
 def long_functions(source: str, name: str) -> list[str]:
-    tree = ast.parse(source)
+    tree = parsed(source)
     return [f"{name}:{f.name}" for f in functions(tree) if code_lines(f) > FUNCTION_LINES_MAX]
 
 
@@ -89,7 +92,7 @@ def broad_handlers(source: str, name: str) -> list[str]:
         for child in ast.iter_child_nodes(node):
             visit(child, function)
 
-    visit(ast.parse(source), "<module>")
+    visit(parsed(source), "<module>")
     return found
 
 
@@ -116,7 +119,7 @@ def repeated_classes(sources: Iterable[tuple[str, str]]) -> dict[str, list[str]]
     """Class names that are defined more than once, each with its files."""
     files = defaultdict(list)
     for source, name in sources:
-        for node in ast.walk(ast.parse(source)):
+        for node in ast.walk(parsed(source)):
             if isinstance(node, ast.ClassDef):
                 files[node.name].append(name)
     return {name: places for name, places in files.items() if len(places) > 1}
@@ -191,7 +194,7 @@ def test_no_public_function_takes_anything() -> None:
     """
     found = []
     for source, name in each_source():
-        for function in functions(ast.parse(source)):
+        for function in functions(parsed(source)):
             given = function.args.kwarg
             if given is None or function.name.startswith("_"):
                 continue
@@ -203,7 +206,7 @@ def test_no_public_function_takes_anything() -> None:
 def test_every_public_object_has_a_docstring() -> None:
     missing = []
     for source, name in each_source():
-        tree = ast.parse(source)
+        tree = parsed(source)
         for node in ast.iter_child_nodes(tree):
             if (
                 isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
@@ -216,5 +219,5 @@ def test_every_public_object_has_a_docstring() -> None:
 
 def test_modules_have_docstrings() -> None:
     sources = [s for s in each_source() if s[0].strip()]
-    assert [name for source, name in sources if ast.get_docstring(ast.parse(source)) is None] == []
+    assert [name for source, name in sources if ast.get_docstring(parsed(source)) is None] == []
     assert inspect.getdoc(methods)

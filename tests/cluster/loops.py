@@ -5,6 +5,7 @@ Importing what they need takes longer than their training.
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import runpy
@@ -42,6 +43,7 @@ def fork(work: Callable[..., object], *arguments: object, log: Path) -> BaseProc
 
 
 def _work(work: Callable[..., object], arguments: tuple[object, ...], log: Path) -> None:
+    gc.freeze()  # accelerate collects several times, and would look at all that is imported
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)

@@ -18,6 +18,7 @@ from recipes import RECIPE
 from test_launch import wait_for
 from test_launched_programs import PROGRAM
 
+import warm_python
 from gossamer.cluster.on_ray import import_ray
 from gossamer.errors import ConfigError
 from gossamer.report.run_folder import RunFolder
@@ -64,9 +65,10 @@ def test_a_recipes_workers_are_placed(tmp_path: Path, environment: dict[str, str
 def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
     tmp_path: Path, environment: dict[str, str]
 ) -> None:
+    program = [warm_python.program(), PROGRAM, "2"]
     asked = ["--method", "diloco:inner_steps=1", "--workers", "3", "--rounds", "60", "--gpus", "1"]
     log = tmp_path / "log"
-    with launched(tmp_path, environment, *asked, "--", "python", PROGRAM, "2") as launcher:
+    with launched(tmp_path, environment, *asked, "--", *program) as launcher:
         text = wait_for(log, lambda text: "round 2/" in text, launcher)
         hosts = dict(re.findall(r"worker (\d) is process \d+ on (\S+)", text))
         assert sorted(hosts.values()) == [*HOSTS]
@@ -85,7 +87,7 @@ def test_the_runs_of_a_lost_node_start_again(tmp_path: Path, environment: dict[s
     (tmp_path / "r.toml").write_text(RECIPE, encoding="utf-8")
     asked = ["compare", "r.toml", "--set", "run.world=sim", "--set", "run.threads=1"]
     asked += ["--seeds", "6", "--json"]
-    command = [sys.executable, "-m", "gossamer", *asked]
+    command = [warm_python.program(), "-m", "gossamer", *asked]
     log = tmp_path / "log"
     with log.open("w") as errors, (tmp_path / "spread.json").open("w") as results:
         spread = subprocess.Popen(
