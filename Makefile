@@ -23,9 +23,11 @@ demo: $(STAMP)
 	$(BIN)/gossamer demo
 
 # Hundreds of processes import the package. Without compiled files each would compile it again.
+# Four workers keep two cores busy, as many tests wait. Each takes whole files, in the order that
+# conftest.py gives them: a file's tests share Ray's nodes, imports and reference runs.
 test: $(STAMP)
 	$(BIN)/python -m compileall -q src
-	$(BIN)/python -m pytest -n 2 --dist worksteal
+	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder
 
 lint: $(STAMP)
 	$(BIN)/ruff check .

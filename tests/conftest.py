@@ -12,11 +12,11 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 # Read on import, here and in the tests' programs. Threads that spin take the other tests' cores.
 os.environ.update(OMP_WAIT_POLICY="PASSIVE", OMP_NUM_THREADS="1")
-gc.disable()  # until the tests are collected: what is imported stays
 
 import pytest
 import torch
@@ -26,6 +26,7 @@ import warm_python as warm
 from gossamer.collector import YOUNG_MAX
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
+gc.disable()  # until the tests are collected: what is imported stays
 torch.set_num_threads(1)
 # A busy machine is no failure, and examples are the same each time: one that a run finds by chance
 # would fail a change that has nothing to do with it.
@@ -33,6 +34,7 @@ settings.register_profile(
     "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("steady")
+_LONG_AND_LATE = ("tests/scenarios/", "tests/sim/test_world_", "tests/training/test_devices.py")
 _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH lacks them
 os.environ["PATH"] = os.pathsep.join(
     [str(Path(sys.executable).parent), os.environ["PATH"], *_ADMIN]
@@ -72,11 +74,24 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(stop)
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Begin with long files that would come last, so that no core is left alone with one."""
+    items.sort(key=lambda item: not item.nodeid.startswith(_LONG_AND_LATE))
+
+
 def pytest_collection_finish() -> None:
     """Leave torch's objects out of garbage collections, which take a fifth of a second else."""
     gc.freeze()
     gc.set_threshold(YOUNG_MAX)  # by which `light_collector` knows that there is nothing to do
     gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _imports_are_frozen() -> Iterator[None]:
+    """Do the same with what a file's tests have imported, such as transformers and Bokeh."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_teardown() -> None:
