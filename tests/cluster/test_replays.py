@@ -20,13 +20,17 @@ def test_a_real_run_has_the_same_bits_again(
     cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any]
 ) -> None:
     run = cluster(
-        method=method, hyperparameters={"inner_steps": 4, **hyperparameters}, workers=3, rounds=60,
+        method=method, hyperparameters={"inner_steps": 4, **hyperparameters}, workers=3, rounds=24,
         hidden=100, step_time_s=0.01, saves=True,
     )  # fmt: skip
-    run.start_all()
+    run.start_all({worker: [("training", 10)] for worker in range(3)})  # or it might come too late
     run.workers[0].wait("boundary", round=3)
     run.workers[1].kill()
-    run.start(1).wait("boundary")
+    run.start(1)
+    run.coordinator.wait("entry", worker=1, start="donor")
+    for process in run.others(1):
+        process.go()
+    run.workers[1].wait("boundary")
     ends = run.finish()
     for outcome in Replay(read_tapes(run.folder), run.job).run():
         assert outcome.has_finished
