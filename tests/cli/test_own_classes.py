@@ -55,6 +55,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (recipes / "r.toml").write_text(RECIPE)
     monkeypatch.chdir(cwd)
     monkeypatch.delitem(sys.modules, "own", raising=False)  # of another test
+    monkeypatch.setattr(sys, "path", [*sys.path])  # or later tests would find this `own.py`
     return recipes
 
 
@@ -67,6 +68,7 @@ def test_a_recipe_with_classes_of_ones_own_is_read_back_from_anywhere(folder: Pa
     assert build_recipe(read_toml(folder / "again.toml"), base=Path("/")) == recipe
 
 
+@pytest.mark.usefixtures("warm_python")
 def test_a_method_of_ones_own_trains_in_both_worlds_and_beside_others(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -203,7 +203,10 @@ class Halving(torch.optim.Optimizer):
 """
 
 
-def test_an_optimizer_of_ones_own_drives_a_recipe(tmp_path: Path) -> None:
+def test_an_optimizer_of_ones_own_drives_a_recipe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path])  # or later tests would find this `own.py`
     (tmp_path / "own.py").write_text(OWN.format(more="weight_decay=0.0", defaults="**{}"))
     (tmp_path / "decays.py").write_text(
         OWN.format(more="weight_decay=0.0", defaults='"weight_decay": weight_decay')
