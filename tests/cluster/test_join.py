@@ -374,12 +374,15 @@ def test_workers_with_the_same_batches_are_told_once(tmp_path: Path, are_equal: 
     assert [len(messages) for messages in told] == [are_equal, are_equal]
 
 
-async def wait_for_worker(address: str, worker: int) -> None:
-    """Until the coordinator has given it a place."""
+async def wait_for_worker(address: str, worker: int, *, in_round: int = -1) -> None:
+    """Until the coordinator has given it a place, and has heard that it began this round."""
     client = Client(address)
     try:
         async with asyncio.timeout(PATIENCE_S):
-            while worker not in [seat.worker for seat in (await client.status()).workers]:
+            while not any(
+                seat.worker == worker and seat.round >= in_round
+                for seat in (await client.status()).workers
+            ):
                 await asyncio.sleep(0.02)
     finally:
         await client.close()
@@ -395,6 +398,7 @@ def test_who_comes_too_late_gets_no_model_to_save(tmp_path: Path) -> None:
         ThreadPoolExecutor(1) as threads,
     ):
         with gm.join(address, method=method, model=model, worker=0, folder=out) as run:
+            asyncio.run(wait_for_worker(address, 0, in_round=0))  # before that nobody is late
             late = threads.submit(own_worker, address, method, lambda: 2, worker=1, folder=out)
             asyncio.run(wait_for_worker(address, 1))
             while run.step():
