@@ -127,6 +127,7 @@ def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
         return
+    gc.disable()  # what is imported stays
     import importlib
     import pkgutil
 
@@ -135,9 +136,11 @@ def _import_all() -> None:
 
     import gossamer
     from gossamer.cluster.job import Job
+    from gossamer.collector import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.training.problems import TinyMLP
     from gossamer.training.settings import Training
+    from gossamer.training.text import TextTask
 
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
         if module.name not in ("gossamer.__main__", "gossamer.integrations"):
@@ -145,7 +148,11 @@ def _import_all() -> None:
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)
+    TextTask().read()  # both are kept, and take a quarter of a second in each process otherwise
+    gossamer.cli.parser()
     gc.freeze()  # no forked process looks at all this again, or has pages of its own for it
+    gc.set_threshold(YOUNG_MAX)  # as in `conftest.py`
+    gc.enable()
 
 
 def _keep(line: socket.socket) -> dict[str, Any]:
