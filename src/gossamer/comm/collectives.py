@@ -156,9 +156,8 @@ async def all_reduce_mean(
     intact, checksums = attempt.is_intact, attempt.checksums
     invalid = [worker in missed.invalid for worker in members]
     ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
-    votes = await _vote(
-        ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=disputes.may_be_ahead
-    )
+    ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
+    votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
     if intact:
         malformed = missed.invalid  # all that came before the votes was valid
         against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
