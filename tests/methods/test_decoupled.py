@@ -17,7 +17,8 @@ from gossamer.methods.decoupled_diloco import EMBEDDINGS
 from gossamer.mixing.schedule import Schedule
 from gossamer.sim.chaos import elastic
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Outage
+from gossamer.sim.faults import BrokenPath, CrashAt, Faults, Outage
+from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.layout import ParameterLayout
@@ -314,3 +315,36 @@ def test_settings_that_do_not_fit_are_refused() -> None:
     ):
         with pytest.raises(ConfigError, match=words):
             run(DecoupledDiLoCo(inner_steps=8, **wrong))
+
+
+class Warnings(NullListener):
+    def __init__(self) -> None:
+        self.said: list[str] = []
+
+    def on_event(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind == "warning":
+            self.said.append(fields["message"])
+
+
+def on_slow_links(fragment_s: float, **more: Any) -> SimulationResult:
+    """Run two learners for 60 s, with a deadline of 2 s."""
+    timing = Timing(step_time=0.1, parameters=fragment_s * 1e6 / 64)
+    network = Network(bandwidth="1Mbit/s", latency="1ms", deadline="2s")
+    method = DecoupledDiLoCo(inner_steps=4, fragments=1)
+    return timed(method, workers=2, rounds=150, timing=timing, network=network, **more)
+
+
+@pytest.mark.parametrize("fragment_s", [1.6, 3.2])
+def test_an_update_on_its_way_is_not_replaced_by_itself_for_ever(fragment_s: float) -> None:
+    """An answer crosses one link, and comes before an update that goes to all on one link."""
+    merged = on_slow_links(fragment_s).summary["records"]["merged_tokens"]["count"]
+    assert merged >= 60 / (5 * fragment_s)  # three transfers are needed for each
+
+
+def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
+    cut = Faults(broken_paths=[BrokenPath(source=1, destination=2, start=5, duration=100)])
+    for fragment_s, faults, warnings in ((0.01, Faults(), 0), (0.01, cut, 1), (300, Faults(), 2)):
+        heard = Warnings()
+        on_slow_links(fragment_s, faults=faults, listener=heard)
+        assert len(heard.said) == warnings
+        assert not warnings or "nothing of worker 1 was merged" in heard.said[-1]

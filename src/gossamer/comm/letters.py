@@ -125,6 +125,9 @@ class LetterContext(Context, Mail, Protocol):
         place, or another one has died, and what that one had sent or heard may be lost.
         """
 
+    def warn_once(self, topic: str, message: str) -> None:
+        """Tell the user of something that the run goes on with; once for each topic."""
+
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
         """Tell the user that a letter was invalid; once for each sender."""
 

@@ -13,6 +13,7 @@ from gossamer.comm.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.comm.traffic import CONTROL
 
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
+_ROUNDS_UNMERGED = 3  # a learner that is slower than others misses some merges
 
 
 class StepTimes:
@@ -39,6 +40,34 @@ def send_report(ctx: LetterContext, step: int, times: StepTimes) -> None:
     """Tell every syncer that this learner has done its step number `step`."""
     for syncer in ctx.syncers:
         ctx.post(syncer, "report", NOTHING, step=step, note=(times.median_ns(),), traffic=CONTROL)
+
+
+class Unmerged:
+    """Warns once of a learner that trains, and of which nothing gets into a merge."""
+
+    def __init__(self, ctx: LetterContext) -> None:
+        self._ctx, self._rounds, self._since_s = ctx, 0, ctx.now()
+        self._was_merged = False
+
+    def merged(self) -> None:
+        """Note that an update has come that this learner had a part in."""
+        self._rounds, self._was_merged = 0, True
+
+    def end_round(self, round_index: int) -> None:
+        """Warn after some rounds and a deadline without a merge, or at the end without any."""
+        ctx, now_s = self._ctx, self._ctx.now()
+        if not self._rounds and self._was_merged:
+            self._since_s = now_s
+        self._rounds += 1
+        passed_s = now_s - self._since_s
+        never = round_index + 1 == ctx.num_rounds and not self._was_merged
+        if self._rounds > _ROUNDS_UNMERGED and (passed_s > ctx.deadline or never):
+            ctx.warn_once(
+                "unmerged",
+                f"nothing of worker {ctx.worker} was merged for {passed_s:.3g} s: a syncer is "
+                f"away, or the link to it is broken or too slow. On slow links use a codec, or "
+                f"more inner steps",
+            )
 
 
 class Reports:
@@ -75,6 +104,8 @@ class Reports:
         self._sync_s: float = known.get("sync_s", 0.0)
         self._news: int = known.get("news", 0)
         self._doublings: int = known.get("doublings", 0)  # of the deadline, for the first answer
+        # By fragment: when its update was last sent, and how often that was a repetition.
+        self._told: dict[int, tuple[float, int]] = {p: (s, n) for p, s, n in known.get("told", ())}
         self._events: deque[QuorumEvent] = deque()
 
     def known(self) -> dict[str, Any]:
@@ -87,7 +118,26 @@ class Reports:
             "sync_s": self._sync_s,
             "news": self._news,
             "doublings": self._doublings,
+            "told": [[part, *told] for part, told in self._told.items()],
         }
+
+    def may_tell(self, part: int, *, repeats: bool) -> bool:
+        """Return whether to send a fragment's update now, and note it if so.
+
+        A letter replaces one that has not all left. So an update that learners lack is repeated
+        only when it has had the time to reach all of them, and each repetition doubles that time.
+
+        Args:
+            repeats: nothing was merged, and a learner has answered without the last update.
+        """
+        now_s, repetitions = self._ctx.now(), 0
+        if repeats and part in self._told:
+            told_s, repetitions = self._told[part]
+            if now_s - told_s < self._sync_s * len(self._connected) * 2**repetitions:
+                return False
+            repetitions = next_doublings(repetitions, None, self._ctx.deadline)
+        self._told[part] = (now_s, repetitions)
+        return True
 
     def estimate(self) -> Estimate:
         """Return an estimate from the slowest learner's step and the last transfer's time."""

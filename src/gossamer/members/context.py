@@ -209,7 +209,7 @@ class WorkerContext(Outlet, Mail):
         self.cuts_averages, self._settings = cuts_averages, training
         self._trainer, self._carrier, self._beside = trainer, carrier, beside
         self._members, self._boundary, self._report = members, boundary, report
-        self._warn, self._warned_of = warn, set[int]()
+        self._warn, self._warned_of = warn, set[str]()
         self.progress, self._ledger, self._recorded = progress, ledger, recorded
         self._connected, self._joining = connected, joining
         self._present_syncers = present_syncers
@@ -339,13 +339,18 @@ class WorkerContext(Outlet, Mail):
 
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
         """Warn of a peer's first invalid message or letter, as most methods go on without it."""
-        if src not in self._warned_of:
-            self._warned_of.add(src)
-            name = f"syncer {src - self.num_workers}" if src in self.syncers else f"worker {src}"
-            self._warn(
-                f"a message of {name} is left out: {error}. If that goes on, check that both "
-                f"run the same code, and look for faulty memory"
-            )
+        name = f"syncer {src - self.num_workers}" if src in self.syncers else f"worker {src}"
+        self.warn_once(
+            f"invalid {src}",
+            f"a message of {name} is left out: {error}. If that goes on, check that both "
+            f"run the same code, and look for faulty memory",
+        )
+
+    def warn_once(self, topic: str, message: str) -> None:
+        """See `gossamer.comm.letters.LetterContext`."""
+        if topic not in self._warned_of:
+            self._warned_of.add(topic)
+            self._warn(message)
 
     def blame(self, error: WorkerFaulty) -> None:
         self.progress.blame = Blame(workers=error.workers[:PEERS_SHOWN], reason=str(error))

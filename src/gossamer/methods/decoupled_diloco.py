@@ -72,7 +72,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.letters import Letter, LetterContext, newest, payload_of, with_letters
-from gossamer.comm.reports import Reports, StepTimes, send_report
+from gossamer.comm.reports import Reports, StepTimes, Unmerged, send_report
 from gossamer.comm.shards import LEARNERS_MAX, ByFragment, ByLearner, answer_pull, in_charge
 from gossamer.comm.shared_rounds import SharedRounds, Tally
 from gossamer.comm.state import make_room
@@ -290,6 +290,7 @@ class DecoupledDiLoCo(Method):
                     host = tasks.start(learner.serve())
                     await learner.train(round_.index)
                     host.cancel()
+                learner.unmerged.end_round(round_.index)
             kept = "pending"
         finally:
             ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
@@ -349,6 +350,9 @@ class DecoupledDiLoCo(Method):
             for tokens, steps in merged:
                 ctx.record("merged_tokens", float(tokens))
                 ctx.record("merged_steps", float(steps))
+            lacks = any(answer.note[0] < int(state.versions[due]) for answer in answers)
+            if not reports.may_tell(due, repeats=lacks and not merged):
+                continue
             state.reports, state.newest = reports.known(), due
             await ctx.checkpoint(state)  # before anybody is told: what is merged stays merged
             shards.hand_on(part, state.step)
@@ -452,7 +456,7 @@ class _Learner:
             state.tokens.zero_()
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
-        self.times = StepTimes(state.step_times)
+        self.times, self.unmerged = StepTimes(state.step_times), Unmerged(ctx)
         self.shared: SharedRounds | None = None
         if ctx.tokens is not None:
             self.shared = SharedRounds(ctx, ctx.tokens, state.trained, state.told)
@@ -530,6 +534,8 @@ class _Learner:
             # Below zero where an update came between answer and merge: those counted as discarded.
             ctx.record("discarded_tokens", float(int(state.tokens[p]) - merged))
             ctx.encoding.settle(str(p), is_merged=merged > 0)
+            if merged:
+                self.unmerged.merged()
             state.versions[p] = version
             state.steps[p] = state.tokens[p] = 0
 

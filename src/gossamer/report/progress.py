@@ -135,7 +135,7 @@ class RunProgress:
     def on_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind in ("round", "measure", "end"):
             self.latest.update({name: fields[name] for name in SHOWN if name in fields})
-        elif kind == "memory":  # before a run of more than a little
+        elif kind in ("memory", "warning"):
             self._display.say(str(fields["message"]))
         if kind == "measure":
             for line in sample_lines(fields):

@@ -37,6 +37,7 @@ def new_context(
         progress=run.stats[place],
         ledger=run.ledger,
         report=report,
+        warn=lambda message: run.emit("warning", {"message": message}),
         recorded=cuts.record if is_worker else _ignore,
         num_syncers=run.method.num_syncers,
         connected=run.connected,
