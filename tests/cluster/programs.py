@@ -341,7 +341,11 @@ def run_syncer(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
     job = make_job(options, holds.reach)
     process = TellingSyncer(
         job,
-        ProcessLink(options["coordinator"], credentials=credentials_of(options, f"syncer-{index}")),
+        ProcessLink(
+            options["coordinator"],
+            listen=options.get("listen", "127.0.0.1:0"),
+            credentials=credentials_of(options, f"syncer-{index}"),
+        ),
         folder=Path(options["folder"]),
         index=index,
         events=tell,

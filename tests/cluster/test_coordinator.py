@@ -584,12 +584,9 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
     process._client = SimpleNamespace(connected=False)  # type: ignore[assignment]
     process._tell_cut_off()
-    assert not told
-    process.progress.repeats = True
-    process._tell_cut_off()
     process._tell_cut_off()
     (message,) = told
-    assert message.startswith("cannot reach worker 2")
+    assert " cannot reach worker 2: " in message
     assert message.endswith("if the run has ended, stop it")
 
 

@@ -489,6 +489,15 @@ def test_mixes_that_go_around_a_broken_link_lose_nobody() -> None:
     assert phases(rig) == ["running"] * 3
 
 
+def test_of_two_that_are_held_up_by_their_broken_link_one_leaves_and_not_as_hanging() -> None:
+    """Each waits until its message is delivered, which is neither progress nor a wait for peers."""
+    rig = begun(3)
+    held = {f"w{worker}": {"advance": 0, "unreached": (1 - worker,)} for worker in (0, 1)}
+    pass_time(rig, DEADLINE_S + 2, **held)
+    (loss,) = rig.members.losses
+    assert loss.cause == "link" and "cannot reach each other" in loss.reason
+
+
 def test_a_joiner_has_a_lease_from_the_round_that_waits_for_it() -> None:
     """Its donor may be in the middle of a long round before."""
     rig = begun(2)

@@ -19,7 +19,7 @@ import torch
 from processes import Cluster, Forge, Process
 
 from gossamer.measure.settings import Measure
-from gossamer.methods import DiLoCo
+from gossamer.methods import DiLoCo, GASLoC
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import (
     BrokenPath,
@@ -30,6 +30,7 @@ from gossamer.sim.faults import (
     Outage,
     StuckTraining,
 )
+from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
@@ -351,3 +352,39 @@ def test_a_simulated_run_that_is_killed_as_a_whole_goes_on_from_the_last_survivo
     assert len(rounds) - 60 < every  # so many rounds are done a second time
     assert rounds[-1] == 60 and result.workers == (0, 1, 2)
     assert all(torch.equal(result.parameters[0], row) for row in result.parameters)
+
+
+# ------------------------------------------------------------------------ other broken links
+
+
+class Warnings(NullListener):
+    def __init__(self) -> None:
+        self.said: list[str] = []
+
+    def on_event(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind == "warning":
+            self.said.append(fields["message"])
+
+
+def test_a_joiner_that_its_donor_cannot_reach_does_not_stop_the_run_again_and_again() -> None:
+    path = BrokenPath(source=0, destination=1, start=13, duration=200)
+    crash = CrashAt(worker=1, start=10, return_after=9)
+    result = simulated(Faults(broken_paths=[path], crashes=[crash]), rounds=70)
+    _, *losses = [event for event in result.history if event["kind"] == "lost"]
+    assert 1 <= len(losses) <= 2
+    assert all("worker 0" in loss["reason"] for loss in losses)
+    assert result.workers == (0, 1, 2)
+
+
+def test_a_method_that_goes_around_a_broken_link_says_so_once() -> None:
+    heard, path = Warnings(), BrokenPath(**PATH, both_ways=True)
+    result = simulate(
+        method=GASLoC(inner_steps=4), task=PureNoise(10), workers=2, rounds=20,
+        timing=Timing(step_time=1.0), network=Network(latency="50ms", deadline="20s"),
+        measure=Measure(every=0), faults=Faults(broken_paths=[path]), listener=heard,
+    )  # fmt: skip
+    assert not result.summary["lost"]
+    assert sorted(line.partition(":")[0] for line in heard.said) == [
+        "worker 0 cannot reach worker 1",
+        "worker 1 cannot reach worker 0",
+    ]

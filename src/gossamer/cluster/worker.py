@@ -71,7 +71,6 @@ class WorkerProcess(Process, Worker):
         self._listener, self._keeps_journal = events, journal
         self._journal: Journal | None = None
         self._method, self._moments = job.method, job.moments
-        self._cut_off: tuple[int, ...] = ()  # peers in the last warning
         self._told_equal_work = False
         self._equal_works = 0.0, 0.0  # records of it until each of the last two boundaries
         self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
@@ -181,21 +180,13 @@ class WorkerProcess(Process, Worker):
             await self._send(standing)
 
     def _tell_cut_off(self) -> None:
-        """Warn once of each worker that an average waits for and that cannot be reached."""
-        running = self._newest_view().running_workers() if self.progress.repeats else ()
-        cut_off = tuple(peer for peer in self._transport.unreached if peer in running)
+        """Warn once of each worker that cannot be reached."""
         alone = (
-            ", nor the coordinator: this worker goes on when they are back; if the run has ended, "
-            "stop it"
+            ". The coordinator is out of reach too: this worker goes on when they are back; if the "
+            "run has ended, stop it"
         )
-        for peer in cut_off:
-            if peer not in self._cut_off:
-                self._warn(
-                    f"cannot reach worker {peer}, which the average of round "
-                    f"{self.progress.round_started} waits for"
-                    + ("" if self._client.connected else alone)
-                )
-        self._cut_off = cut_off
+        for warning in self._newly_cut_off(self._transport.unreached):
+            self._warn(warning + ("" if self._client.connected else alone))
 
     def _end_method(self) -> None:
         self._end_training()

@@ -61,6 +61,7 @@ from gossamer.members.standstill import (
     is_irreplaceable,
     is_missed,
     note_waits,
+    of_overdue,
     to_leave_out,
 )
 
@@ -157,6 +158,7 @@ class Membership:
         fresh.address, fresh.nonce = request.address, request.nonce
         fresh.incarnation, fresh.phase = max(seat.incarnation, self.base) + 1, "waiting"
         fresh.attempts, fresh.last_progress_s = seat.attempts, now_s
+        fresh.refused_donor = seat.refused_donor
         fresh.unreached = seat.unreached  # until it reports its own
         fresh.never_saved = seat.never_saved
         if request.run_id is not None:
@@ -278,7 +280,10 @@ class Membership:
         for seat in self.seats:
             reason = overdue(seat, now_s, self.plan, self._pace_of(seat))
             if reason is not None and hears and not is_irreplaceable(self.seats, seat):
-                self._lose(seat, "hang", reason, now_s)
+                if seat.phase == "joining" and seat.entry is not None:
+                    seat.refused_donor = seat.entry.donor
+                _, cause, reason = of_overdue(self.seats, seat, reason, now_s, self.plan)
+                self._lose(seat, cause, reason, now_s)
             elif reason is not None:
                 self.overdue[seat.worker] = reason
         if hears:

@@ -202,6 +202,11 @@ def _why_overdue(seat: Seat, plan: Plan) -> str:
         )
     if seat.phase == "running" and seat.waiting_for_peer:
         return f"no progress for {2 * plan.deadline_s:g} s: it waits for workers in later rounds"
+    if seat.phase == "joining" and seat.entry is not None and seat.entry.donor is not None:
+        return (
+            f"no progress for {plan.deadline_s:g} s with the state of worker {seat.entry.donor}; "
+            f"check the link between the two"
+        )
     if seat.starting and plan.first_step_s > plan.deadline_s:
         return f"no first step within {plan.first_step_s:g} s; cluster.first_step allows more"
     return (

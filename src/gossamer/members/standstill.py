@@ -118,7 +118,25 @@ def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit |
     if all(now_s - since_s < patience_s for since_s in links.values()):
         return None
     worst = max(stuck, key=lambda worker: (len(_ends(links, worker)), worker))
-    ends = _ends(links, worst)
+    return _of_links(seats, worst, _ends(links, worst))
+
+
+def of_overdue(seats: Sequence[Seat], seat: Seat, reason: str, now_s: float, plan: Plan) -> Misfit:
+    """Return why an overdue process leaves: it hangs, unless it is heard and a link is broken.
+
+    The other ends of such links get a new lease, as the same links may have held them up.
+    """
+    heard = {s.worker for s in seats if s.alive and now_s - s.last_report_s <= plan.deadline_s}
+    ends = [end for end in _ends(_broken_links(seats), seat.worker) if end in heard]
+    if not ends or seat.worker not in heard or seat.busy is not None:
+        return Misfit(seat.worker, "hang", reason)
+    for end in ends:
+        seats[end].last_progress_s = now_s
+    return _of_links(seats, seat.worker, ends)
+
+
+def _of_links(seats: Sequence[Seat], worst: int, ends: list[int]) -> Misfit:
+    """Return the loss of a worker whose links to `ends` are broken."""
     peers = " and ".join(f"worker {p} ({seats[p].address})" for p in ends[:8])
     peers += " and others" if len(ends) > 8 else ""
     return Misfit(

@@ -22,10 +22,13 @@ from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator
 
+_TAKING_PART = ("running", "joining")
+
 
 class Worker(Participant):
     """Base of workers in every world."""
 
+    _cut_off: tuple[int, ...] = ()  # peers in the last warning
     role: ClassVar[Role] = "worker"
     stopped = False  # by its user
 
@@ -65,6 +68,18 @@ class Worker(Participant):
         changed = PeerLost("the members of the round have changed")
         self._transport.forsake(self._log.is_forsaken, changed)
         self._donor.at_news(view)
+
+    def _newly_cut_off(self, unreached: tuple[int, ...]) -> list[str]:
+        """Return a warning for each worker that takes part, and can no longer be reached."""
+        peers = self._newest_view().peers if unreached else ()
+        there = {p.worker for p in peers if p.role == "worker" and p.phase in _TAKING_PART}
+        before, self._cut_off = self._cut_off, tuple(peer for peer in unreached if peer in there)
+        return [
+            f"worker {self.place} cannot reach worker {peer}: the run goes on around that link, or "
+            f"without one of the two"
+            for peer in self._cut_off
+            if peer not in before
+        ]
 
     def _end_method(self) -> None:
         if self._running is not None:

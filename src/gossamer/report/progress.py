@@ -26,6 +26,7 @@ from gossamer.units import format_duration
 
 QUIET_S = 2.0  # what is over sooner shows nothing
 LINE_EVERY_S = 10.0  # between plain lines where stderr is no terminal
+WARNINGS_SHOWN = 5  # of a run; its folder has all
 REFRESH_S = 0.1
 SHOWN = ("round", "train_loss", "time_s", "utilization")
 
@@ -120,7 +121,7 @@ class RunProgress:
         self._display = display
         self.latest: dict[str, Any] = {}
         self.is_over = False
-        self._shown_at = 0.0
+        self._shown_at, self._warnings = 0.0, 0
 
     def on_start(self, total_steps: int, start_steps: int) -> None:
         self.total_steps, self.steps = total_steps, start_steps
@@ -135,8 +136,11 @@ class RunProgress:
     def on_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind in ("round", "measure", "end"):
             self.latest.update({name: fields[name] for name in SHOWN if name in fields})
-        elif kind in ("memory", "warning"):
+        elif kind == "memory":  # before a run of more than a little
             self._display.say(str(fields["message"]))
+        elif kind == "warning" and self._warnings < WARNINGS_SHOWN:
+            self._warnings += 1
+            self._display.say(f"warning: {fields['message']}")
         if kind == "measure":
             for line in sample_lines(fields):
                 self._display.say(line)

@@ -100,14 +100,16 @@ class SimWorker(Worker):
 
     def report(self) -> Report:
         """Return a report of this moment."""
-        progress = self.progress
+        progress, unreached = self.progress, self._transport.unreached
         self._looks += self._trains
+        for warning in self._newly_cut_off(unreached):
+            self._run.emit("warning", {"message": warning})
         return Report(
             **self.identity(),
             **self.position(),
             progress=progress.counter + self._looks,
             **progress.of_waiting(),
-            unreached=self._transport.unreached,
+            unreached=unreached,
         )
 
     @property
