@@ -27,12 +27,13 @@ from gossamer.cluster.tape import TAPE, Tape
 from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.cluster.url_copy import Home, UrlCopy
+from gossamer.cluster.wait_notes import WaitNotes
 from gossamer.collector import light_collector
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Busy, Entry, Standing, Status, View
+from gossamer.members.messages import Entry, Standing, Status, View
 from gossamer.members.overview import Notes
 from gossamer.members.participant import Participant
 from gossamer.members.peers import Peers
@@ -88,7 +89,6 @@ class Process(Participant):
         self.progress = ProcessProgress()
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
-        self._told_busy: set[tuple[int, int, Busy | None]] = set()  # membership tests only
 
     # --------------------------------------------------------------------------- what differs
 
@@ -391,7 +391,7 @@ class Process(Participant):
         Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
         """
         notes, loop = Notes(self.job.deadline_s), asyncio.get_running_loop()
-        had_company_s = loop.time()
+        waits, had_company_s = WaitNotes(self.role, self.job.deadline_s), loop.time()
         while True:
             await asyncio.sleep(self._report_every_s)
             if not self._goes_on_alone():
@@ -407,20 +407,11 @@ class Process(Participant):
                 raise Interrupted("stopped in order")
             if note := notes.due("" if self._in_method else view.note, loop.time()):
                 _log.warning("this %s waits: %s", self.role, note)
-            self._tell_of_busy_peers(view)
-
-    def _tell_of_busy_peers(self, view: View) -> None:
-        """Log once for each busy process that this one waits for it."""
-        for peer in view.peers:
-            work = (peer.worker, peer.incarnation, peer.busy)
-            if peer.busy is None or work in self._told_busy:
-                continue
-            if peer.worker in self._transport.inbox.awaited:
-                self._told_busy.add(work)
-                _log.warning(
-                    "this %s waits for %s %d, which is busy with %s, for at most %g s",
-                    self.role, peer.role, peer.worker, peer.busy.reason, peer.busy.at_most_s,
-                )  # fmt: skip
+            awaited, progress = self._transport.inbox.awaited, self.progress
+            position = (progress.round_started, progress.samples) if progress.is_waiting else None
+            peers = [peer for peer in view.peers if peer.worker in awaited]
+            for line in waits.due(peers, position, loop.time()):
+                _log.warning("%s", line)
 
     async def _aside(self, what: str, work: Callable[..., R], *args: Any) -> R:
         """Do work of unknown length in the thread, and have the others wait for it."""
