@@ -21,6 +21,12 @@ def test_each_way_into_a_run_is_a_sentence(start: str, said: str) -> None:
     assert event_line("entry", entry.model_dump(mode="json")) == said
 
 
+def test_a_syncer_goes_on_from_a_merge_and_not_from_a_round() -> None:
+    entry = Entry(worker=2, incarnation=1, start="checkpoint", round=374).model_dump(mode="json")
+    told = event_line("entry", entry, name=lambda place: "syncer 0")
+    assert told == "syncer 0 goes on from its checkpoint of merge 374"
+
+
 def test_losses_say_when_and_why() -> None:
     loss = Loss(worker=1, incarnation=1, cause="hang", reason="nothing heard for 6 s", round=19)
     told = event_line("lost", loss.model_dump(mode="json"))

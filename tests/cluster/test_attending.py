@@ -71,13 +71,17 @@ def test_a_worker_in_a_long_round_is_not_shown_as_blocked(
 
 
 def test_what_is_no_run_that_goes_on_is_named(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("gossamer.commands.status.PATIENCE_S", 0.2)
     assert cli.run(["status", str(tmp_path)]) == 2
     assert "no coordinator runs in" in capsys.readouterr().err
     assert cli.run(["status", "127.0.0.1:9"]) == 3
     assert "no coordinator answers at 127.0.0.1:9" in capsys.readouterr().err
+    assert "up to 600 s" not in caplog.text
 
 
 @pytest.mark.parametrize("method", ["diloco", "LocalM1M2"])

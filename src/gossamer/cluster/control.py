@@ -100,6 +100,7 @@ class Client:
         address: HOST:PORT of the coordinator.
         credentials: this process's certificate; None only for an address on this machine.
         keepalive_s: the run's; a connection without an answer for so long is replaced.
+        gives_up_s: after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for the log.
 
     Raises `ConfigError` for an address elsewhere without credentials.
     """
@@ -110,9 +111,11 @@ class Client:
         *,
         credentials: Credentials | None = None,
         keepalive_s: float = KEEPALIVE_S,
+        gives_up_s: float | None = None,
     ) -> None:
         protected_address(address, credentials)
         self.address, self._credentials = address, credentials
+        self._gives_up_s = gives_up_s
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
         self._joined: JoinRequest | None = None
@@ -437,7 +440,7 @@ class Client:
             _log.warning("the coordinator at %s is out of reach (%s)", self.address, why)
         elif self._away_since_s is None:
             what = "no coordinator answers at %s (%s); it is waited for, up to %g s"
-            _log.warning(what, self.address, why, AWAY_PATIENCE_S)
+            _log.warning(what, self.address, why, self._gives_up_s or AWAY_PATIENCE_S)
         self.connected = False
         if self._away_since_s is None:
             self._away_since_s = asyncio.get_running_loop().time()

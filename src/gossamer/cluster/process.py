@@ -33,7 +33,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Entry, Standing, Status, View
+from gossamer.members.messages import Entry, Standing, Status
 from gossamer.members.overview import Notes
 from gossamer.members.participant import Participant
 from gossamer.members.peers import Peers

@@ -95,7 +95,7 @@ def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]
     credentials = _credentials(certs or _certificates_of(Path(run)))
 
     async def call() -> T:
-        client = Client(address, credentials=credentials)
+        client = Client(address, credentials=credentials, gives_up_s=PATIENCE_S)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 return await question(client)

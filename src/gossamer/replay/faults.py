@@ -18,7 +18,7 @@ _LINK_ERRORS = ("LinkFailed", "TimedOut")  # of a peer that lives: its link carr
 
 _STARTS = {
     "seed": "begins with the parameters of the seed",
-    "checkpoint": "goes on from its checkpoint of round {round}",
+    "checkpoint": "goes on from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} with the state of worker {donor}",
 }
 _LEFT = {"stopped": "is stopped", "Interrupted": "ends in order"}
@@ -147,7 +147,8 @@ class TapedRun:
 
     def _happening(self, walk: _Walk) -> str:
         part, completed = walk.part, walk.last.completed
-        start = _STARTS[part.about["start"]].format_map(part.about)
+        unit = "round" if part.is_worker else "merge"
+        start = _STARTS[part.about["start"]].format_map({**part.about, "unit": unit})
         if part.end is None:
             end = "is killed"
         else:

@@ -12,7 +12,7 @@ IN_ORDER = ("drained", "stopped", "finished")
 
 _STARTS = {
     "seed": "begins at round {round} with the parameters of the seed",
-    "checkpoint": "goes on from its checkpoint of round {round}",
+    "checkpoint": "goes on from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} and takes the state of worker {donor}",
     "wait": "waits for its turn",
     "over": "came after the last round",
@@ -54,7 +54,8 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             state = "" if donor is None else f", with the state of worker {donor}"
             return f"{who} takes part from round {index} on{state}"
         case "entry", {"start": start}:
-            return f"{who} {_STARTS[start].format_map(fields)}"
+            unit = "merge" if who.startswith("syncer") else "round"
+            return f"{who} {_STARTS[start].format_map({**fields, 'unit': unit})}"
         case "lost", {"cause": "drained", "reason": reason}:
             return f"{who} has {reason}"
         case "lost", {"cause": cause, "reason": reason}:
