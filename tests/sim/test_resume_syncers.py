@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+import stops
 from gossamer import cli
 from gossamer.checkpoint_folders import read_sealed
 from gossamer.errors import Interrupted
@@ -205,3 +206,16 @@ def test_a_syncer_that_is_back_tells_what_it_had_merged_and_told_nobody() -> Non
     again.accounts.check(result)
     assert [loss["worker"] for loss in result.history if loss["kind"] == "lost"] == [M]
     assert result.summary["time_s"] < plain.summary["time_s"] + DEADLINE_S / 2
+
+
+def test_a_learner_that_dies_before_a_stop_and_returns_after_it(tmp_path: Path) -> None:
+    """It takes letters before its first boundary, in no round of the process that has died."""
+    faults = Faults(crashes=[CrashAt(worker=1, start=5, return_after=14)])
+    given: dict[str, Any] = {
+        "method": METHODS["loose"], "task": TinyMLP(), "workers": 2, "rounds": 8,
+        "timing": Timing(step_time=1.0), "network": Network(latency="50ms"), "faults": faults,
+    }  # fmt: skip
+    stops.interrupted(functools.partial(simulate, **given), tmp_path, 2)
+    resumed = simulate(**given, resume=tmp_path)
+    assert any(event["kind"] == "joined" for event in resumed.history)
+    stops.assert_same(resumed, simulate(**given))

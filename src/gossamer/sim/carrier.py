@@ -107,7 +107,8 @@ class SimCarrier(Transport, Mail):
         return news
 
     def begin_letters(self) -> None:
-        """Forget the letters of this process's part before."""
+        """Forget the letters of this process's part before, and its round."""
+        self._round_index = 0
         self._letters.gone(self._place)
 
     def tell(self) -> None:
