@@ -40,7 +40,7 @@ jobs:
         run: >
           uv pip install --editable '.[dev]'
           --resolution ${{ matrix.dependencies == 'lowest' && 'lowest-direct' || 'highest' }}
-      - run: python -m pytest -n auto --dist worksteal
+      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
 
   check:
     name: Lint, types, documentation, package

@@ -530,7 +530,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -
     error = run.workers[2].wait("error")
     assert error["type"] == "NonFiniteError"
     lost = run.coordinator.wait("lost", worker=2)
-    assert lost["cause"] == "error" and "not finite" in lost["reason"]
+    assert lost["cause"] == "non_finite" and "not finite" in lost["reason"]
     check_goes_on(run.others(2), 2, error["at"])
     check_agreement(run.others(2), 1, 4)
 
