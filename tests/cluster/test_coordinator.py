@@ -580,7 +580,7 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     )
     membership = begun(Plan(num_workers=3, num_rounds=9, deadline_s=9.0), "5" * 32, now_s=0.0)
     membership.seats[1].phase = "lost"
-    process._view = view_of(membership)
+    process.place, process._view = 0, view_of(membership)
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
     process._client = SimpleNamespace(connected=False)  # type: ignore[assignment]
     process._tell_cut_off()

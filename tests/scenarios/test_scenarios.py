@@ -255,6 +255,15 @@ def common_round(run: Cluster, first: int) -> int:
     return max(common())
 
 
+@pytest.mark.parametrize("both_ways", [False, True])
+def test_a_simulated_broken_link_holds_an_average_up_for_less_than_two_deadlines(
+    both_ways: bool,
+) -> None:
+    result = simulated(Faults(broken_paths=[BrokenPath(**PATH, both_ways=both_ways)]), rounds=6)
+    ends_s = {e["round"]: e["time_s"] for e in result.history if e["kind"] == "round"}
+    assert ends_s[HELD_IN + 1] - ends_s[HELD_IN] - ROUND_S < 2 * 20
+
+
 def test_where_all_training_hangs_at_once_somebody_keeps_the_state() -> None:
     """All given up, they would have nothing to go on from, though each had it in its memory."""
     stuck = [StuckTraining(worker=w, **AT, duration=50) for w in range(3)]

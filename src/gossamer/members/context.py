@@ -310,7 +310,9 @@ class WorkerContext(Outlet, Mail):
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
     ) -> Tensor:
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
-        progress.repeats |= tag.attempt > 0
+        if tag.attempt > 0 and not progress.repeats:
+            progress.repeats = True
+            self._report()  # the time of a broken link counts from its first report
         with progress.during("waits"):
             try:
                 work = self._received(src, tag, wait_s)
