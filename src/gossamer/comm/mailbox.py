@@ -54,8 +54,8 @@ class Mailbox(Generic[P]):
         self._closed: set[Key] = set()  # given up; membership tests only
         self._lost: set[int] = set()  # workers known to be gone; membership tests only
         self._finished: set[int] = set()  # workers that send nothing new; membership tests only
-        # By sender and kind: round and step of the newest that has arrived.
-        self._newest: dict[tuple[int, str], tuple[int, int]] = {}
+        # By sender and kind: round, step and epoch of the newest that has arrived.
+        self._newest: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._round_index = 0
 
     # -------------------------------------------------------------------------- for the transport
@@ -81,7 +81,7 @@ class Mailbox(Generic[P]):
     def _note_newest(self, parcel: P) -> None:
         """Note a sender's newest round and step, and fail the waits for its earlier messages."""
         src, tag = parcel.key
-        place, newest = (tag.round_index, tag.step), self._newest.get((src, tag.kind))
+        place, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
         if newest is None or place > newest:
             self._newest[src, tag.kind] = place
             self._wake_left_behind(src)
@@ -113,8 +113,8 @@ class Mailbox(Generic[P]):
 
     # ------------------------------------------------------------------------------- left behind
 
-    def _gone_on(self, key: Key) -> bool:
-        """Return whether the sender is done with what is waited for: it will never send it.
+    def _why_never(self, key: Key) -> CommError | None:
+        """Return the error of a message that its sender will never send; None if it still may.
 
         It has sent something later of the same kind, or has ended; and it finishes what it sends
         for a round before it begins the next.
@@ -122,15 +122,19 @@ class Mailbox(Generic[P]):
         src, tag = key
         parcel = self._parcels.get(key)
         if parcel is not None and parcel.is_coming:
-            return False
-        newest = self._newest.get((src, tag.kind))
-        has_later = newest is not None and newest > (tag.round_index, tag.step)
-        return has_later or src in self._finished
+            return None
+        newest, place = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
+        if newest[:2] > place or src in self._finished:
+            return OutOfSync(f"worker {src} has gone on without this worker")
+        if newest > (*place, tag.epoch):
+            return PeerLost(f"worker {src} has begun again, as the members have changed")
+        return None
 
     def _wake_left_behind(self, src: int) -> None:
         """Fail the waits for messages that `src` will never send."""
-        self.forsake(lambda sender, tag: sender == src and self._gone_on((sender, tag)),
-                     _passed(src))  # fmt: skip
+        for key in [key for key in self._waiting if key[0] == src]:
+            if (error := self._why_never(key)) is not None:
+                self._give_up(key, error)
 
     def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
         """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
@@ -150,11 +154,7 @@ class Mailbox(Generic[P]):
         key = (src, tag)
         parcel = self._parcels.get(key)
         if parcel is None or parcel.state not in ("arrived", "failed") or parcel.told:
-            error: CommError | None = None
-            if src in self._lost:
-                error = PeerLost(f"worker {src} is gone")
-            elif self._gone_on(key):
-                error = _passed(src)
+            error = PeerLost(f"worker {src} is gone") if src in self._lost else self._why_never(key)
             if error is not None:
                 self._closed.add(key)
                 raise error
@@ -243,7 +243,3 @@ class Mailbox(Generic[P]):
     def is_lost(self, worker: int) -> bool:
         """Return whether the worker is known to be gone."""
         return worker in self._lost
-
-
-def _passed(src: int) -> OutOfSync:
-    return OutOfSync(f"worker {src} has gone on without this worker")

@@ -15,7 +15,7 @@ Rules that every transport keeps (`gossamer.testing` has the suite that checks t
   delivered before can still be taken.
 - A sender's message of a later round or step never overtakes one of an earlier that it has already
   started. Who waits for what the sender has left behind (it has sent something later of the same
-  kind, or has ended) is told at once (`OutOfSync`).
+  kind, or has ended) is told at once (`OutOfSync`). So is a wait for an earlier epoch (`PeerLost`).
 - Floating-point values of `PAYLOAD` traffic that are NaN or infinity are refused
   (`PayloadCorrupt`). For what else differs between classes of traffic see `gossamer.comm.traffic`.
 """
