@@ -3,6 +3,7 @@
     python benchmarks/fault_plans.py --seeds 0-4999 --out plans.jsonl
     python benchmarks/fault_plans.py --seeds 17-17        # the same run again, with its plan
     python benchmarks/fault_plans.py --seeds 0-999 --defect hung-workers-join-again
+    python benchmarks/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
 
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
