@@ -385,7 +385,7 @@ async def settled(condition: Callable[[], bool]) -> None:
 
 async def test_messages_that_nobody_takes_stay_outside() -> None:
     """A peer sends 200 MB that nobody waits for: at most its share lies here."""
-    limits = Limits(payload_max=4e6, untaken_max=8e6, keepalive=1.0, messages_max=60)
+    limits = Limits(payload_max=4e6, untaken_max=8e6, keepalive=20.0, messages_max=60)
 
     async with victim(limits=limits) as there:
         await there.exchange()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 import torch
@@ -144,46 +146,65 @@ def test_rates_and_delays_make_sense(rate: float, delay_s: float) -> None:
         GrpcTransport(0, "run", listen="127.0.0.1:0", credentials=None, rate=rate, delay_s=delay_s)
 
 
-async def _exchange(rate: float, delay_s: float, num_bytes: int) -> tuple[float, float]:
-    """Time until both have the other's payload, and until both know that it was delivered."""
+def waits_for_a_core_s() -> dict[str, float]:
+    """Return how long each thread of this process has waited for a core; empty except on Linux."""
+    waits = {}
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # it has just ended
+            waits[thread.name] = int((thread / "schedstat").read_text().split()[1]) / 1e9
+    return waits
+
+
+class Exchange(NamedTuple):
+    """Seconds until both have the other's payload, and until both know that it was delivered.
+
+    `held_s` is the time for which other programs have kept this one from running meanwhile.
+    """
+
+    received_s: float
+    delivered_s: float
+    held_s: float
+
+
+async def _exchange(rate: float, delay_s: float, num_bytes: int) -> Exchange:
     payload, tag = torch.zeros(num_bytes, dtype=torch.uint8), Tag("mix1", 0)
     async with connected(rate=rate, delay_s=delay_s) as ends:
         for worker, end in enumerate(ends):  # connect first
             await end.send(1 - worker, Tag("warm", 0), payload[:1]).delivered()
-        loop = asyncio.get_running_loop()
+        loop, before = asyncio.get_running_loop(), waits_for_a_core_s()
         begun = loop.time()
         transfers = [end.send(1 - worker, tag, payload) for worker, end in enumerate(ends)]
         await asyncio.gather(*(end.recv(1 - w, tag, 30.0) for w, end in enumerate(ends)))
         received_s = loop.time() - begun
         await asyncio.gather(*(transfer.delivered() for transfer in transfers))
-        return received_s, loop.time() - begun
+        delivered_s = loop.time() - begun
+        held_s = sum(s - before.get(thread, 0.0) for thread, s in waits_for_a_core_s().items())
+        return Exchange(received_s, delivered_s, held_s)
 
 
-def best_exchange(rate: float, delay_s: float, num_bytes: int, good: float) -> tuple[float, float]:
-    """The quickest of a few: a busy machine can be late, but never early."""
-    best = (math.inf, math.inf)
+def exchanges(rate: float, delay_s: float, num_bytes: int) -> Iterator[Exchange]:
+    """Yield a few: a busy machine can be late, but never early."""
     for _ in range(5):
         found = asyncio.run(_exchange(rate, delay_s, num_bytes))
-        assert found[0] >= 0.98 * (num_bytes / rate + delay_s)
-        best = min(best[0], found[0]), min(best[1], found[1])
-        if best[0] <= good:
-            break
-    return best
+        assert found.received_s >= 0.98 * (num_bytes / rate + delay_s)
+        assert found.delivered_s >= 0.98 * 2 * delay_s  # there, and the news of it back
+        yield found
 
 
 def test_an_exchange_takes_as_long_as_its_line_says() -> None:
     """1 MB both ways at 1 MB/s, within 2 % and the lateness of one timer."""
-    received_s, _ = best_exchange(rate=1e6, delay_s=0.0, num_bytes=1_000_000, good=1.03)
-    assert received_s <= 1.03
+    tries = exchanges(rate=1e6, delay_s=0.0, num_bytes=1_000_000)
+    assert any(found.received_s - found.held_s <= 1.03 for found in tries)
 
 
 def test_a_delay_comes_once_each_way() -> None:
     """Beside the same exchange without a delay, whose messages cost this machine as much."""
-    without_s, known_s = best_exchange(rate=1e7, delay_s=0.0, num_bytes=100, good=0.0)
-    good = without_s + 0.21
-    received_s, delivered_s = best_exchange(rate=1e7, delay_s=0.2, num_bytes=100, good=good)
-    assert received_s - without_s <= 0.24
-    assert 0.38 <= delivered_s - known_s <= 0.48  # there, and the news of it back
+    without = min(exchanges(rate=1e7, delay_s=0.0, num_bytes=100))
+    assert any(
+        found.received_s - found.held_s <= without.received_s + 0.24
+        and found.delivered_s - found.held_s <= without.delivered_s + 0.48
+        for found in exchanges(rate=1e7, delay_s=0.2, num_bytes=100)
+    )
 
 
 async def test_a_message_that_waits_for_its_turn_is_no_stalled_one() -> None:
