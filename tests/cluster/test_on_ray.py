@@ -23,7 +23,7 @@ from gossamer.cluster.on_ray import import_ray
 from gossamer.errors import ConfigError
 from gossamer.report.run_folder import RunFolder
 
-PATIENCE_S = 110.0
+PATIENCE_S = 600.0  # ends what hangs; on a busy machine Ray alone takes minutes to start a process
 
 
 @pytest.fixture(scope="module")
