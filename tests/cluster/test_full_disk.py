@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import resource
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -171,6 +171,19 @@ async def test_training_goes_on_while_a_disk_is_full_for_a_while(
         monkeypatch.setattr("gossamer.cluster.worker.UNSAVED_AT_MOST_S", 0.0)
         with pytest.raises(OSError, match="cannot write checkpoint"):
             await process._save(state)
+
+
+async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path: Path) -> None:
+    job = job_of(TinyMLP(num_hidden=500))
+    _, replica, state = trained(job)
+    for is_full in (True, False):
+        process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
+        process.root, process._checkpoints = tmp_path, WorkerCheckpoints(tmp_path, "1" * 32)
+        process._replica, process._in_method = replica, True
+        state.rounds_completed = process.progress.rounds_completed = job.checkpoint_every
+        with no_room_beyond(100) if is_full else nullcontext():
+            await process._save(state)
+        assert process.end_after_round() == is_full
 
 
 def test_a_journal_goes_on_when_the_disk_has_room_again(tmp_path: Path) -> None:

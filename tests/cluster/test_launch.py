@@ -370,7 +370,7 @@ def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.M
 
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit, match="130"):
-        run_process(SimpleNamespace(run=run, hangs=True), "", tied=False, json=False)
+        run_process(SimpleNamespace(run=run, hangs=lambda: True), "", tied=False, json=False)
 
 
 async def test_who_dies_is_started_again_until_it_has_finished() -> None:
@@ -666,12 +666,17 @@ def wait_for(path: Path, condition: Callable[[str], bool], process: Any) -> str:
 def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> None:
     log = folder / "log"
     changes = ["train.rounds=9999", "run.checkpoint_every=5000", "measure.every=0"]
+    changes += ["method.inner_steps=30"]  # so that both signals come within a round
     arguments = ["launch", "r.toml", "--out", "run", *(f"--set={change}" for change in changes)]
     with log.open("w") as file:
         launcher = subprocess.Popen([sys.executable, "-m", "gossamer", *arguments], stderr=file)
     try:
         wait_for(log, lambda text: "round 2/" in text, launcher)
+        started = RunFolder(folder / "run").events("started")
         launcher.terminate()
+        wait_for(log, lambda text: "stopping" in text, SimpleNamespace(poll=lambda: None))
+        pids = [event["place"].removeprefix("process ") for event in started]
+        subprocess.run(["kill", *pids], check=False)  # as systemd does, beside the launcher's
         assert launcher.wait(PATIENCE_S) == 130
     finally:
         launcher.kill()

@@ -32,6 +32,7 @@ from gossamer.sim.faults import (
 )
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network
+from gossamer.sim.office import Office
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
 from gossamer.training.problems import PureNoise
@@ -262,6 +263,33 @@ def test_a_simulated_broken_link_holds_an_average_up_for_less_than_two_deadlines
     result = simulated(Faults(broken_paths=[BrokenPath(**PATH, both_ways=both_ways)]), rounds=6)
     ends_s = {e["round"]: e["time_s"] for e in result.history if e["kind"] == "round"}
     assert ends_s[HELD_IN + 1] - ends_s[HELD_IN] - ROUND_S < 2 * 20
+
+
+def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its attempts fail at once, as the others are in a later epoch. It must not use all up."""
+    after = Office._after
+
+    def late(office: Office, place: int, action: Callable[..., object], *args: Any) -> None:
+        if place == 0 and 20 <= office._loop.time() < 28:
+            office._loop.call_later(8, action, *args)
+        else:
+            after(office, place, action, *args)
+
+    monkeypatch.setattr(Office, "_after", late)
+    faults = Faults(crashes=[CrashAt(worker=2, start=5, return_after=16)])
+    case = FaultCase(0, DiLoCo(inner_steps=2), 3, 18, 10.0, 0.001, faults, (16.0,))
+    assert case.run(Steps(3)).workers == (0, 1, 2)
+
+
+def test_a_simulated_hang_beside_a_broken_link_is_a_hang_and_ends() -> None:
+    """Gossip goes around that link. The worker was kept out until the link was back."""
+    path = BrokenPath(source=0, destination=1, both_ways=True, start=1, duration=10_000)
+    faults = Faults(broken_paths=[path], stuck=[StuckTraining(worker=0, start=100, duration=45)])
+    result = FaultCase(0, GASLoC(inner_steps=2), 6, 80, 30.0, 0.01, faults, ()).run(Steps(6))
+    assert [loss["cause"] for loss in result.summary["lost"]] == ["hang"]
+    assert len(result.workers) == 6
 
 
 def test_where_all_training_hangs_at_once_somebody_keeps_the_state() -> None:

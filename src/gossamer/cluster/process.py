@@ -69,7 +69,6 @@ class Process(Participant):
 
     index: int  # among those of its role
     run_id: str
-    hangs = False  # in a step that it was given up for
     root: Path | None = None  # its folder, where it writes
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
@@ -164,6 +163,11 @@ class Process(Participant):
         """End after the present training step, and send nothing more."""
         self.stopped = True
         self._end_training()
+
+    def hangs(self) -> bool:
+        """Return whether its training outlasts its end by a deadline, or at all if given up."""
+        patience_s = 0.0 if self._was_given_up and not self._in_method else self.job.deadline_s
+        return self._trainer is not None and not self._trainer.idle.wait(patience_s)
 
     def _end_training(self) -> None:
         if self._trainer is not None:
@@ -446,9 +450,7 @@ class Process(Participant):
                 "not ended; it joins again when it has. If it hangs, stop this process and start "
                 "it again. The calls that its threads are in were printed to stderr",
             })  # fmt: skip
-            self.hangs = True
             await free
-            self.hangs = False
 
     def _tell(self, kind: str, fields: dict[str, Any]) -> None:
         self._events(kind, fields)

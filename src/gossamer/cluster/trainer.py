@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import faulthandler
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -123,6 +124,8 @@ class ThreadTrainer:
         self._progress, self._step_time_s = progress, step_time_s
         self._sideline = Sideline(replica.parameters.device)
         self.stopping = False  # after the step that is under way
+        self.idle = threading.Event()  # cleared while the thread works for it
+        self.idle.set()
 
     def scratch(self) -> Tensor:
         return self._engine.scratch()
@@ -145,8 +148,16 @@ class ThreadTrainer:
 
     async def _beside(self, work: Callable[[], R]) -> R:
         """Run numerics beside the event loop."""
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, self._sideline.work(work))
+        loop, aside = asyncio.get_running_loop(), self._sideline.work(work)
+
+        def noted() -> R:
+            self.idle.clear()
+            try:
+                return aside()
+            finally:
+                self.idle.set()
+
+        return await loop.run_in_executor(self._thread, noted)
 
     async def _timed(self, work: Callable[[], R]) -> R:
         """Run numerics beside the event loop, and count their time as training."""

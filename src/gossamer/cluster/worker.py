@@ -76,6 +76,7 @@ class WorkerProcess(Process, Worker):
         self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
         self._moments_of: int | None = None  # rounds of its checkpoint that it had moments from
         self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
+        self._saved_round = 0  # of the checkpoint that it has last written or loaded
         self._write_s = 0.0  # how long the last checkpoint took
         self._passed_s = -math.inf  # when the last boundary was passed
 
@@ -87,8 +88,8 @@ class WorkerProcess(Process, Worker):
     # ------------------------------------------------------------------------------ start and end
 
     def end_after_round(self) -> bool:
-        every, completed = self.job.checkpoint_every, self.progress.rounds_completed
-        unsaved = completed % every if every else completed
+        completed = self.progress.rounds_completed
+        unsaved = completed not in (0, self._saved_round)
         saves = self.root is not None and not self._method.num_syncers  # syncers have their own
         if unsaved and saves and self._in_method and not self._saves_and_ends:
             self._saves_and_ends = True
@@ -246,6 +247,7 @@ class WorkerProcess(Process, Worker):
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
             return checkpoints.load(round_index, replica, self.job.method.init(replica))
 
+        self._saved_round = round_index
         return await self._aside("loading a checkpoint", load)
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
@@ -311,6 +313,8 @@ class WorkerProcess(Process, Worker):
                 snapshot = await self._copy_to_save(state, round_s)
             if snapshot is None:
                 await self._save(state, is_last=is_last)
+                # A signal may have come meanwhile.
+                is_last = is_last or (self._saved_round == index and self._is_last(state))
         progress = self.progress
         self._tell_equal_work()
         told = {
@@ -350,7 +354,7 @@ class WorkerProcess(Process, Worker):
     async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
         """Write a checkpoint, then report its round: listeners count on finding it."""
         assert self._checkpoints is not None
-        await self._written(asyncio.to_thread(self._checkpoints.write, snapshot))
+        await self._written(asyncio.to_thread(self._checkpoints.write, snapshot), snapshot.number)
         self._events("boundary", told)
 
     async def _finish_writing(self) -> None:
@@ -366,9 +370,11 @@ class WorkerProcess(Process, Worker):
         if self._checkpoints is not None:
             saved = self._replica, state, [] if self._ctx is None else self._ctx.left_out
             work = self._aside("saving a checkpoint", self._checkpoints.save, *saved)
-            await self._written(work, is_last=is_last)
+            await self._written(work, state.rounds_completed, is_last=is_last)
 
-    async def _written(self, writing: Awaitable[Path], *, is_last: bool = False) -> None:
+    async def _written(
+        self, writing: Awaitable[Path], number: int, *, is_last: bool = False
+    ) -> None:
         """Wait until a checkpoint is written, and have it copied to the run's URL.
 
         If one fails that is not the last, training goes on for a while: the disk may have room
@@ -387,6 +393,7 @@ class WorkerProcess(Process, Worker):
                 f"none can be written for {UNSAVED_AT_MOST_S:g} s"
             )
             return
+        self._saved_round = number
         self._unsaved_since_s, self._write_s = math.inf, time.monotonic() - began_s
         if self._copies is not None:
             self._copies.push()

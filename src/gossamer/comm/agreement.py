@@ -145,12 +145,14 @@ class Disputes:
     Attributes:
         may_be_ahead: peers that are believed if they send messages of a later round. Such a peer
             has had this worker's vote for a result, and has not voted against that result itself.
+        gone: a peer that was reported as gone in the last attempt; None if there was none.
     """
 
     def __init__(self) -> None:
         # By epoch, as a faulty worker may have left since, and by what is held against whom.
         self._counts: Counter[tuple[int, type, tuple[int, ...]]] = Counter()
         self.may_be_ahead: set[int] = set()  # membership tests only
+        self.gone: int | None = None
 
     async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
         """Take note of a failed attempt with the members of `round_`.
@@ -171,9 +173,13 @@ class Disputes:
             raise error
         ctx.blame(error)
         last = max(worker for worker in error.workers if worker != ctx.worker)
-        # Nothing is sent: the wait ends when that worker is gone, with `OutOfSync` if it finished.
-        with suppress(LinkFailed, PeerLost, TimedOut):
-            await ctx.recv(last, round_.tag("farewell"))
+        await wait_for_change(ctx, round_, last, ctx.deadline)
+
+
+async def wait_for_change(ctx: Context, round_: Round, peer: int, timeout_s: float) -> None:
+    """Wait until a peer leaves or the round is planned anew; raise `OutOfSync` if it finished."""
+    with suppress(LinkFailed, PeerLost, TimedOut):
+        await ctx.recv(peer, round_.tag("farewell"), timeout=timeout_s)  # which nobody sends
 
 
 def who_differs(votes: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:

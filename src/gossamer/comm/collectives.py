@@ -27,7 +27,15 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.comm.agreement import Disputes, Flag, agrees, ballot_of, check_votes, digest_of
+from gossamer.comm.agreement import (
+    Disputes,
+    Flag,
+    agrees,
+    ballot_of,
+    check_votes,
+    digest_of,
+    wait_for_change,
+)
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined
 from gossamer.comm.context import Context, Round, Transfer
@@ -43,6 +51,7 @@ from gossamer.errors import (
     PayloadCorrupt,
     PayloadInvalid,
     PayloadNotFinite,
+    PeerLost,
     TimedOut,
 )
 
@@ -56,6 +65,7 @@ class _Missed:
 
     late: set[int] = field(default_factory=set)  # have let a deadline pass
     invalid: set[int] = field(default_factory=set)  # have sent something else than was due
+    gone: int | None = None  # has left the round, or this epoch of it
     gone_on: dict[int, OutOfSync] = field(default_factory=dict)  # seem to be in a later round
 
 
@@ -117,6 +127,8 @@ async def all_reduce_until_complete(
             epoch, round_ = round_.members.epoch, ctx.refresh_members(round_, to_repeat=True)
             # Counted anew with other members: some may have begun with them, and all shall meet.
             attempt = attempt + 1 if round_.members.epoch == epoch else 0
+            if attempt and disputes.gone is not None:  # it knows of a change before this worker
+                await wait_for_change(ctx, round_, disputes.gone, ctx.deadline / 8)
         else:
             return round_
     raise CollectiveFailed(f"{kind} all-reduce of round {round_.index}: {ATTEMPTS_MAX} attempts")
@@ -158,6 +170,7 @@ async def all_reduce_mean(
     ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
     ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
     votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
+    disputes.gone = missed.gone
     if intact:
         malformed = missed.invalid  # all that came before the votes was valid
         against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
@@ -420,6 +433,8 @@ async def _receive_all(
             is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
             if isinstance(error, TimedOut):
                 missed.late.add(peer)
+            elif isinstance(error, PeerLost):
+                missed.gone = peer
             elif is_nan or isinstance(error, PayloadInvalid | OutOfSync):  # no link does that
                 missed.invalid.add(peer)
             # A faulty peer shall hear me, or it would report me as lost to all.

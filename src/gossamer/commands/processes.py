@@ -370,8 +370,8 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
         tell_launcher("warning", {"message": str(error)})  # which has the others' results
         return
     except (Interrupted, RunFailed) as error:
-        if process.hangs:  # Python would wait for that thread at its exit
-            print_note(f"{error}; its step still hangs")
+        if process.hangs():  # Python would wait for that thread at its exit
+            print_note(f"{error}; its step has not ended")
             os._exit(130 if isinstance(error, Interrupted) else 3)
         raise
     if tied:
@@ -398,7 +398,7 @@ async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
 
     if tied:
         threading.Thread(target=_wait_for_launcher, args=(loop, stop), daemon=True).start()
-    with signals_call(stop_saved):
+    with signals_call(stop_saved, aborts=not tied):
         try:
             return await process.run()
         except asyncio.CancelledError:
@@ -461,15 +461,14 @@ def require_cluster_extra(extra: str = "cluster") -> None:
 
 
 @contextlib.contextmanager
-def signals_call(stop: Callable[[], None]) -> Iterator[None]:
+def signals_call(stop: Callable[[], None], *, aborts: bool = True) -> Iterator[None]:
     """Let the signals that stop a command call `stop` in the running loop; see `handling_signals`.
 
-    The second one ends the process at once.
+    The second one ends the process at once if it `aborts`. A launched process does not, as it may
+    get one signal from the system and one from its launcher.
     """
     loop = asyncio.get_running_loop()
 
-    def abort() -> None:
-        os._exit(130)
-
-    with handling_signals(lambda: loop.call_soon_threadsafe(stop), abort):
+    ask = partial(loop.call_soon_threadsafe, stop)
+    with handling_signals(ask, partial(os._exit, 130) if aborts else ask):
         yield

@@ -267,7 +267,7 @@ def choose_donor(
     ranked = sorted(
         (
             seat.worker in leaving,
-            seat.worker == joiner.refused_donor,
+            seat.worker == joiner.refused_donor or joiner.worker in seat.unreached,
             seat.busy is not None,
             load[seat.worker],
             -seat.round_started,
