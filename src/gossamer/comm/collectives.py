@@ -65,8 +65,8 @@ class _Missed:
 
     late: set[int] = field(default_factory=set)  # have let a deadline pass
     invalid: set[int] = field(default_factory=set)  # have sent something else than was due
+    gone_on: OutOfSync | None = None  # one of these seems to be in a later round
     gone: int | None = None  # has left the round, or this epoch of it
-    gone_on: dict[int, OutOfSync] = field(default_factory=dict)  # seem to be in a later round
 
 
 async def all_reduce_until_complete(
@@ -272,8 +272,8 @@ async def _vote(
 ) -> dict[int, Tensor | None]:
     """Send this worker's vote, and return all votes by worker; None for one that was not heard.
 
-    Raises `OutOfSync` where one of `may_be_ahead` has gone on, or most workers have. Any other peer
-    that seems to have gone on is at fault.
+    Raises `OutOfSync` where one of `may_be_ahead` has gone on, or any peer has while most are not
+    heard. Otherwise a peer that seems to have gone on is at fault.
     """
     peers = [w for w in workers if w != ctx.worker]
     for peer in peers:
@@ -281,8 +281,8 @@ async def _vote(
     form = dict.fromkeys(peers, AS_IS.of(ballot))
     heard = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
     heard[ctx.worker] = ballot
-    if 2 * len(missed.gone_on) > len(workers):
-        raise missed.gone_on.popitem()[1]
+    if missed.gone_on is not None and 2 * len(heard) < len(workers):
+        raise missed.gone_on
     return {worker: heard.get(worker) for worker in workers}
 
 
@@ -428,7 +428,7 @@ async def _receive_all(
             if isinstance(error, OutOfSync):
                 if peer in believed:
                     raise
-                missed.gone_on[peer] = error
+                missed.gone_on = error
             # Contributions only: a mean may overflow without any fault of its owner.
             is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
             if isinstance(error, TimedOut):
