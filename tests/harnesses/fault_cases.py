@@ -187,6 +187,8 @@ class FaultCase:
             return fault == "an earlier round"
         if fault == "other means":  # and no third worker to decide
             return re.search(r"that differ are: \d, \d\.", loss["reason"]) is not None
+        if fault in ("the next round", "a later round"):  # while most workers are not heard
+            return bool(self.spans_s) and loss["cause"] == "out_of_sync"
         is_last = self.rounds * INNER_STEPS - 1 in task.done[loss["worker"]]
         return fault.startswith("votes") and is_last and loss["cause"] == "out_of_sync"
 

@@ -76,7 +76,7 @@ class Progress(Activity):
         """Return the fields of a report that describe the waits for peers."""
         return {
             "waiting": self.is_waiting, "repeats": self.repeats, "blame": self.blame,
-            "in_vain_s": tuple(self.in_vain_s.items())[:PEERS_SHOWN],
+            "in_vain_s": tuple(self.in_vain_s.items())[:PEERS_SHOWN], "trains": self.trainings > 0,
         }  # fmt: skip
 
     @property

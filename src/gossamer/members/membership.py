@@ -216,7 +216,7 @@ class Membership:
         if report.progress > seat.progress:
             seat.progress, seat.last_progress_s = report.progress, now_s
         seat.occupy(report.busy, now_s)
-        seat.starting = report.starting
+        seat.starting, seat.trains = report.starting, report.trains
         seat.waiting_for_peer, seat.repeats = report.waiting, report.repeats
         seat.unreached = {peer: seat.unreached.get(peer, now_s) for peer in report.unreached}
         seat.figures = {name: getattr(report, name) for name in Figures.model_fields}

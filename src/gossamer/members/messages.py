@@ -253,6 +253,7 @@ class Standing(Figures):
     rounds_completed: Counter
     progress: Counter  # steps trained, transfers finished, waits begun and ended
     waiting: bool = False  # for a peer, by a wait with a deadline of its own, and does not train
+    trains: bool = False  # steps are under way
     busy: Busy | None = None
     starting: bool = False  # has a state, and has done no step on it
     repeats: bool = False  # an average of this round that has failed before

@@ -61,6 +61,7 @@ class Seat:
     last_progress_s: float = 0.0
     last_report_s: float = 0.0
     waiting_for_peer: bool = False
+    trains: bool = False
     starting: bool = False  # its first step may take longer: it loads, compiles, warms up
     busy: Busy | None = None  # between two steps
     busy_since_s: float = 0.0

@@ -122,14 +122,13 @@ def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit |
 
 
 def of_overdue(seats: Sequence[Seat], seat: Seat, reason: str, now_s: float, plan: Plan) -> Misfit:
-    """Return why an overdue process leaves: it hangs, unless it waits and a link is broken.
+    """Return why an overdue process leaves: a broken link, unless it hangs in its own work.
 
     The other ends of such links get a new lease, as the same links may have held them up.
     """
     heard = {s.worker for s in seats if s.alive and now_s - s.last_report_s <= plan.deadline_s}
     ends = [end for end in _ends(_broken_links(seats), seat.worker) if end in heard]
-    waits = seat.phase == "joining" or seat.waiting_for_peer
-    if not ends or not waits or seat.worker not in heard or seat.busy is not None:
+    if not ends or seat.trains or seat.worker not in heard or seat.busy is not None:
         return Misfit(seat.worker, "hang", reason)
     for end in ends:
         seats[end].last_progress_s = now_s
