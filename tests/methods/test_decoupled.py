@@ -18,13 +18,13 @@ from gossamer.mixing.schedule import Schedule
 from gossamer.sim.chaos import elastic
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import BrokenPath, CrashAt, Faults, Outage
-from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.listeners import Warnings
 
 QUIET = Measure(every=0)
 FAST = Network(bandwidth="10Gbit/s", latency="1ms")
@@ -315,15 +315,6 @@ def test_settings_that_do_not_fit_are_refused() -> None:
     ):
         with pytest.raises(ConfigError, match=words):
             run(DecoupledDiLoCo(inner_steps=8, **wrong))
-
-
-class Warnings(NullListener):
-    def __init__(self) -> None:
-        self.said: list[str] = []
-
-    def on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        if kind == "warning":
-            self.said.append(fields["message"])
 
 
 def on_slow_links(fragment_s: float, **more: Any) -> SimulationResult:

@@ -30,7 +30,6 @@ from gossamer.sim.faults import (
     Outage,
     StuckTraining,
 )
-from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network
 from gossamer.sim.office import Office
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -38,6 +37,7 @@ from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
 from gossamer.training.problems import PureNoise
 from gossamer.training.settings import Training
 from harnesses.fault_cases import FaultCase, Steps
+from harnesses.listeners import Warnings
 
 ROUND_S = 4.0  # of virtual time
 RUN: dict[str, Any] = {
@@ -392,15 +392,6 @@ def test_a_simulated_run_that_is_killed_as_a_whole_goes_on_from_the_last_survivo
 
 
 # ------------------------------------------------------------------------ other broken links
-
-
-class Warnings(NullListener):
-    def __init__(self) -> None:
-        self.said: list[str] = []
-
-    def on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        if kind == "warning":
-            self.said.append(fields["message"])
 
 
 def test_a_joiner_that_its_donor_cannot_reach_does_not_stop_the_run_again_and_again() -> None:
