@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import Any
 
+import pytest
 import torch
 from transports import RUN, connected
 
 from gossamer.cluster.limits import Limits
+from gossamer.cluster.receiving import Receiver
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.comm.letters import Letter
 from gossamer.comm.traffic import CONTROL
@@ -37,6 +40,28 @@ async def test_letters_that_are_more_frequent_than_the_way_is_long_arrive() -> N
             here.post(1, "a", torch.ones(1), step=step, traffic=CONTROL)
             await asyncio.sleep(0.02)
         assert 1 <= (await waiting).step <= step
+
+
+async def test_letters_do_not_queue_up_at_a_receiver_that_is_behind(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A busy syncer read ever older reports, and the answers to its pulls came ever later."""
+    has_time, take = asyncio.Event(), Receiver._take
+
+    async def late(*args: Any) -> None:
+        await has_time.wait()
+        await take(*args)
+
+    monkeypatch.setattr(Receiver, "_take", late)
+    async with connected(Limits(keepalive=600.0), grace_s=0.0) as (here, there):
+        for step in range(1, 21):
+            here.post(1, "a", torch.ones(1), step=step, traffic=CONTROL)
+            while not all(sending.is_written for sending in here.letters._sendings):
+                await asyncio.sleep(0.001)
+        has_time.set()
+        while (await taken(there, 0)).step < 20:  # the newest is not lost by waiting
+            pass
+        assert there.counters.taken_in + there.counters.refused.get("late", 0) <= 5
 
 
 async def test_where_nobody_listens_one_letter_waits() -> None:

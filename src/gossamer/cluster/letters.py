@@ -23,6 +23,7 @@ from gossamer.errors import CommError, LinkFailed, PeerLost, check
 Key = tuple[int, str, int]  # receiver, kind, part
 
 _KEYS_MAX = 4096  # kinds and parts of one sender
+_UNCONFIRMED_MAX = 4  # of one kind and part; one alone would cost each letter a round trip
 
 
 class LetterInbox(Letterbox):
@@ -168,6 +169,9 @@ class LetterOutbox:
     and where they are posted faster than one can leave, none would ever arrive. The newest waits
     until the one before it has left.
 
+    The newest also waits while the receiver has not confirmed several before it. Otherwise a busy
+    receiver would get a queue of outdated letters, and everything else would wait behind them.
+
     Args:
         start: begins a transfer.
     """
@@ -180,34 +184,29 @@ class LetterOutbox:
     def post(self, header: Header, payload: Tensor) -> None:
         """Send a letter, in place of an older one that has not left."""
         address = _address(header)
-        leaving = self._leaving(address)
-        if leaving and header.goes_first:
-            self._waiting[address] = header, payload
-            return
-        self._waiting.pop(address, None)
-        for older in leaving:
-            older.abandon(LinkFailed("a newer letter goes in its place"))
-        self._begin(header, payload)
+        self._waiting[address] = header, payload
+        if not header.goes_first:
+            for older in self._unconfirmed(address):
+                if not older.is_written:
+                    older.abandon(LinkFailed("a newer letter goes in its place"))
+        self._send_waiting(address)
 
-    def _leaving(self, address: Key) -> list[Sending]:
-        """Return the letters that have begun to leave and are not handed over completely."""
-        return [s for s in self._sendings if _address(s.header) == address and not s.is_written]
+    def _unconfirmed(self, address: Key) -> list[Sending]:
+        return [s for s in self._sendings if _address(s.header) == address and not s.is_done]
 
-    def _begin(self, header: Header, payload: Tensor) -> None:
-        sending = self._start(header, payload)
-        self._sendings[sending] = None
-        sending.when_written(self._send_waiting)
-        sending.when_done(self._forget)
+    def _send_waiting(self, address: Key) -> None:
+        """Begin the letter that waits, unless those before it still hold it back."""
+        before = self._unconfirmed(address)
+        is_free = len(before) < _UNCONFIRMED_MAX and all(s.is_written for s in before)
+        if is_free and address in self._waiting:
+            sending = self._start(*self._waiting.pop(address))
+            self._sendings[sending] = None
+            sending.when_written(lambda: self._send_waiting(address))
+            sending.when_done(self._forget)
 
     def _forget(self, sending: Sending) -> None:
         self._sendings.pop(sending, None)
-        self._send_waiting(sending)
-
-    def _send_waiting(self, before: Sending) -> None:
-        """Send the letter that waited for one that has left, or will not."""
-        address = _address(before.header)
-        if address in self._waiting and not self._leaving(address):
-            self._begin(*self._waiting.pop(address))
+        self._send_waiting(_address(sending.header))
 
     def abandon(self, error: CommError, dst: int | None = None) -> None:
         """Give up what is on its way or waits to go, to one process or to all."""

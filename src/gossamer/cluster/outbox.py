@@ -114,7 +114,7 @@ class Sending:
         self._chunk_bytes = _FIRST_CHUNK_BYTES
         self._begun = self._withdrawing = False
         self.is_written = False  # all of it has been handed over, in this attempt
-        self._on_written: Callable[[Sending], None] | None = None
+        self._on_written: Callable[[], None] | None = None
         self._moved = -1  # bytes that the receiver has confirmed
         self._borrowed = 0
         self._go: asyncio.Future[int] | None = None  # from where to send
@@ -175,7 +175,7 @@ class Sending:
         """Call back once its task has ended."""
         self._task.add_done_callback(lambda _: callback(self))
 
-    def when_written(self, callback: Callable[[Sending], None]) -> None:
+    def when_written(self, callback: Callable[[], None]) -> None:
         """Call back once all of it has been handed over, in each attempt."""
         self._on_written = callback
 
@@ -334,7 +334,7 @@ class Sending:
             await self._put(call, pack_trailer(checksum))
             self.is_written = True
             if self._on_written is not None:
-                self._on_written(self)
+                self._on_written()
             await call.done_writing()
         except RPC_ERRORS:
             pass  # `_read` has the reason, or the verdict that made the receiver hang up
