@@ -16,6 +16,7 @@ The points, each with a round (or null: the first time):
     saving             a checkpoint's tensors are written, and it is not complete
     naming             a checkpoint is complete, and has no name yet
     removing           a checkpoint has lost its name, and is not deleted
+    finishing          the method has ended, and the results are not written
     storing            the coordinator is in the middle of its n-th write, n from 1
 
 `python programs.py '{...}'` is one worker that prints its events.
@@ -248,6 +249,10 @@ class TellingProcess(WorkerProcess):
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         self._events("completed", {"round": state.rounds_completed})  # and not saved yet
         await super()._boundary(ctx, state)
+
+    def _finish(self, state: MethodState) -> dict[str, Any]:
+        self.job.task._reach("finishing", state.rounds_completed)
+        return super()._finish(state)
 
     def state_digest(self, state: MethodState) -> str | None:
         replica: Replica = self._replica

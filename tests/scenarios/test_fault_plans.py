@@ -38,7 +38,7 @@ def test_the_rules_hold_with_a_faulty_worker_too() -> None:
         with_faulty_peer(random_fault_case(seed)).verify()
 
 
-@pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 4184, 6409, 6639])
+@pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 4184, 4512, 6409, 6639])
 def test_plans_that_once_went_wrong(seed: int) -> None:
     """What went wrong in each.
 
@@ -47,6 +47,7 @@ def test_plans_that_once_went_wrong(seed: int) -> None:
     1162, 1266: a worker that was given up waited for its own place, as the coordinator, without its
     store, had forgotten it;
     4184: a worker that came back to a coordinator without its store went by what it knew before;
+    4512: a worker that was frozen in the last vote finished with another model than the others;
     6409: messages to a former process counted;
     6639: a worker took a peer that had finished for faulty, and did the last round again alone.
     """

@@ -256,3 +256,39 @@ def test_a_worker_that_comes_back_when_all_others_have_ended_says_what_to_do(
     last.go()
     error = last.wait("error")
     assert error["type"] == "RunFailed" and "start them again" in error["message"]
+
+
+def test_a_process_that_was_given_up_before_it_finished_has_no_result(cluster: Start) -> None:
+    """The others may repeat the last average without it. Simulated: fault plan 4512."""
+    run = cluster(**{**RUN, "rounds": 2, "workers": 2, "saves": True})
+    run.start_all({worker: [("finishing", 2)] for worker in range(2)})
+    for process in run.workers.values():
+        process.wait("held")
+    frozen = run.workers[0]
+    frozen.stop()
+    run.coordinator.wait("lost", worker=0)
+    frozen.resume()
+    frozen.go()
+    assert "may differ" in frozen.wait("error", type="TooLate")["message"]
+    run.workers[1].go()
+    run.finish(1)
+    models = sorted(run.folder.rglob("final.safetensors"))
+    assert [model.parent.name for model in models] == ["superseded", "worker-001"]
+
+
+def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluster: Start) -> None:
+    """Worker 0 hears all votes and saves; the others do not hear it."""
+    run = cluster(**{**RUN, "rounds": 2, "deadline_s": 60.0, "checkpoint_every": 1, "saves": True})
+    votes = {"kind": "outer", "phase": 2, "round_index": 1}
+    for worker in range(3):
+        run.start(worker, hold=[("finishing", 2)], mute={} if worker else votes)
+    run.workers[0].wait("boundary", round=2)
+    run.workers[0].kill()
+    again = run.start(0)
+    run.coordinator.wait("entry", worker=0, incarnation=2)
+    for process in run.others(0):
+        process.wait("held")
+    for process in run.others(0):
+        process.go()
+    again.wait("error", type="TooLate")
+    assert len({end["summary"]["digest"] for end in run.finish(1, 2).values()}) == 1

@@ -25,7 +25,7 @@ import grpc.aio
 from gossamer.cluster.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.connections import call_timeout_s, open_channel
 from gossamer.cluster.handshake import tls_fault
-from gossamer.errors import ConfigError, OutOfSync, RunFailed
+from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.fingerprint import canonical, fingerprint
 from gossamer.members.messages import (
     MAX_MESSAGE_BYTES,
@@ -53,7 +53,7 @@ from gossamer.members.messages import (
     decode,
     encode,
 )
-from gossamer.members.plan import KEEPALIVE_S
+from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator can be told of the run by `Restore`
@@ -288,12 +288,20 @@ class Client:
         request = ReassignRequest(**self._identity(), joiner=joiner, attempt=attempt, reason=reason)
         return await self._persist("Reassign", request, View, idle=True)
 
-    async def leave(self, cause: LeaveCause, reason: str, *, timeout_s: float = 2.0) -> bool:
+    async def leave(
+        self,
+        cause: LeaveCause,
+        reason: str,
+        *,
+        left_out: tuple[int, ...] = (),
+        timeout_s: float = 2.0,
+    ) -> bool:
         """Tell the coordinator that this process leaves; return whether it has heard it.
 
-        Raises `OutOfSync` if this process was given up before.
+        Raises `OutOfSync` if this process was given up before; `TooLate` if it has finished, and
+        the others have gone on without it.
         """
-        request = LeaveRequest(**self._identity(), cause=cause, reason=reason)
+        request = LeaveRequest(**self._identity(), cause=cause, reason=reason, left_out=left_out)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._persist("Leave", request, Accepted)
@@ -409,6 +417,8 @@ class Client:
         if answer.code == "expelled":  # from the run that it holds
             self._back()
             raise OutOfSync(answer.message)
+        if answer.code == SUPERSEDED:
+            raise TooLate(answer.message)
         if answer.permanent:
             raise JoinRefused(answer.code, answer.message)
         if answer.code == "run":

@@ -13,6 +13,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -23,6 +24,7 @@ from gossamer.cluster.control import Client, OtherRun
 from gossamer.cluster.job import Job
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.own_work import OwnWork
+from gossamer.cluster.results import set_results_aside
 from gossamer.cluster.tape import TAPE, Tape
 from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.transport import GrpcTransport
@@ -217,16 +219,21 @@ class Process(Participant):
 
         It would take this process for lost, and wait for it with all who join.
         """
+        tell = partial(self._client.leave, "finished", self.finished, left_out=self.left_out)
         try:
-            told = await self._client.leave("finished", self.finished)
-            if told or self._newest_view().phase == "ended":  # it has ended before this process
+            if (
+                await tell() or self._newest_view().phase == "ended"
+            ):  # before this process
                 return
             self._client.check_reach()
             self._warn(
                 f"this {self.role} has finished, and its results are written; it waits up to "
                 f"{RESTART_S:g} s for the coordinator, to say so"
             )
-            await self._client.leave("finished", self.finished, timeout_s=RESTART_S)
+            await tell(timeout_s=RESTART_S)
+        except TooLate:
+            set_results_aside(self.root, self.job.result)
+            raise
         except (OutOfSync, RunFailed):  # the work is done all the same
             return
         except asyncio.CancelledError:

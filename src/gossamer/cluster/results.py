@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -9,13 +10,23 @@ from gossamer.cluster.tensor_file import write_tensors
 from gossamer.files import to_json, write_atomically
 from gossamer.training.replica import Replica
 
-FINAL = "final.safetensors"
+FINAL, SUMMARY = "final.safetensors", "summary.json"
 
 
 def write_summary(root: Path, summary: dict[str, Any]) -> None:
     """Write `summary.json`, whole or not at all. Raises `OSError` where the disk is full."""
     root.mkdir(parents=True, exist_ok=True)
-    write_atomically(root / "summary.json", to_json(summary, indent=1))
+    write_atomically(root / SUMMARY, to_json(summary, indent=1))
+
+
+def set_results_aside(root: Path | None, model: str) -> None:
+    """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
+    if root is not None:
+        aside = root / "superseded"
+        shutil.rmtree(aside, ignore_errors=True)
+        aside.mkdir()
+        for name in (model, SUMMARY):
+            (root / name).rename(aside / name)
 
 
 def write_final(root: Path, replica: Replica) -> None:

@@ -368,7 +368,7 @@ class WorkerProcess(Process, Worker):
     async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
         """Write a checkpoint now, if this worker has a folder."""
         if self._checkpoints is not None:
-            saved = self._replica, state, [] if self._ctx is None else self._ctx.left_out
+            saved = self._replica, state, self.left_out
             work = self._aside("saving a checkpoint", self._checkpoints.save, *saved)
             await self._written(work, state.rounds_completed, is_last=is_last)
 

@@ -449,9 +449,8 @@ class WorkerContext(Outlet, Mail):
         progress.in_vain_s, progress.blame = {}, None
         self._carrier.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
-        self.left_out = []
         if state.rounds_completed < self.num_rounds:
-            progress.round_started = state.rounds_completed
+            self.left_out, progress.round_started = [], state.rounds_completed
         self._report()
 
     async def _pass_boundary(self, state: MethodState) -> None:

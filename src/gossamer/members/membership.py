@@ -51,8 +51,10 @@ from gossamer.members.plan import EventRefused, Ping, Plan
 from gossamer.members.seats import (
     Seat,
     Suspicion,
+    check_result,
     check_vacant,
     choose_donor,
+    is_superseded,
     overdue,
     rounds_to_go_on_from,
 )
@@ -256,11 +258,14 @@ class Membership:
 
     def leave(self, request: LeaveRequest, now_s: float) -> None:
         """Note that a worker leaves, as it has finished or for another reason."""
+        if request.cause == "finished" and request.run_id == self.run_id:
+            check_result(self.seats, request, self.plan)
         seat = self.living(request)
         if not seat.alive:
             return
         if request.cause == "finished":
             seat.phase, seat.suspicion, seat.settling = "finished", None, False
+            seat.left_out += tuple((self.plan.num_rounds, other) for other in request.left_out)
             self.revision += 1
         else:
             was_told = seat.worker in self.leaving
@@ -523,7 +528,7 @@ class Membership:
         last = self.plan.num_rounds
         for seat in [seat for seat in self.seats if seat.phase == "waiting"]:
             has_state = last in seat.checkpoint_rounds and seat.generation == self.generation
-            if seat.role == "worker" and has_state:
+            if seat.role == "worker" and has_state and not is_superseded(self.seats, seat, last):
                 self.log.add(seat.worker, last)
                 seat.phase = "running"
                 self.enter(seat, "checkpoint", last)

@@ -289,6 +289,7 @@ class LeaveRequest(FromProcess):
 
     cause: LeaveCause
     reason: Text
+    left_out: tuple[Index, ...] = ()  # workers without which its last average was repeated
 
 
 class DismissRequest(Message):

@@ -141,6 +141,11 @@ class Participant(ABC):
         """
         return False
 
+    @property
+    def left_out(self) -> tuple[int, ...]:
+        """Return the workers without which an average of its newest round was repeated."""
+        return ()
+
     def cause_of(self, error: BaseException) -> LeaveCause:
         """Return the cause that the coordinator is told if `take_part` ends with this error."""
         if isinstance(error, Interrupted):  # it was dismissed

@@ -62,6 +62,9 @@ class Plan:
         return "syncer" if self.num_workers <= index < self.num_planned else "worker"
 
 
+SUPERSEDED = "superseded"  # refusal of a worker's result: the others have finished without it
+
+
 class EventRefused(Exception):
     """An event that is not accepted; `code` as in the `Refusal` message."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
@@ -13,11 +13,12 @@ from gossamer.members.messages import (
     Blame,
     Busy,
     Entry,
+    LeaveRequest,
     Peer,
     Phase,
     Role,
 )
-from gossamer.members.plan import EventRefused, Plan
+from gossamer.members.plan import SUPERSEDED, EventRefused, Plan
 
 ALIVE = ("waiting", "joining", "running")
 CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
@@ -334,6 +335,28 @@ def rounds_to_go_on_from(
     }
     chosen = choose_round(held.values(), num_rounds)
     return None if chosen is None else {w: chosen for w, own in held.items() if chosen in own}
+
+
+def is_superseded(seats: Sequence[Seat], seat: Seat, num_rounds: int) -> bool:
+    """Return whether others have finished, after repeating the last average without a worker."""
+    return any(s.phase == "finished" and (num_rounds, seat.worker) in s.left_out for s in seats)
+
+
+def check_result(seats: Sequence[Seat], request: LeaveRequest, plan: Plan) -> None:
+    """Raise `EventRefused` if a worker has finished after it was given up, and may differ.
+
+    Workers that still run may yet repeat the last average. Beside syncers all results differ.
+    """
+    seat = next((s for s in seats if s.worker == request.worker and s.phase == "lost"), None)
+    if seat is None or seat.incarnation != request.incarnation or plan.num_syncers:
+        return
+    if any(s.phase == "running" for s in seats) or is_superseded(seats, seat, plan.num_rounds):
+        raise EventRefused(
+            SUPERSEDED,
+            f"worker {seat.worker} was given up before it finished, so its model may differ from "
+            f"the run's result, which is in the folders of the other workers",
+            permanent=True,
+        )
 
 
 def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int | None:

@@ -130,6 +130,10 @@ class Worker(Participant):
         await self._donor.finish()
         await self._transport.settled()
 
+    @property
+    def left_out(self) -> tuple[int, ...]:
+        return () if self._ctx is None else tuple(self._ctx.left_out)
+
     def _is_last(self, state: MethodState) -> bool:
         """Return whether this worker ends in order at this boundary, before the run's end."""
         assert self._ctx is not None

@@ -73,7 +73,7 @@ class Ending:
 
     def end_if_all_done(self) -> None:
         """End the run when its membership has ended, and every process with it."""
-        has_ended = self._run.membership.phase == "ended"
+        has_ended = self._run.membership.phase == "ended" and not self._run.finishing
         if has_ended and not self._run.processes and not self.over.done():
             self.over.set_result(None)
 

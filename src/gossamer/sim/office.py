@@ -23,7 +23,7 @@ from gossamer.members.dismissal import dismiss
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report, View, WatchRequest
 from gossamer.members.overview import view_of
-from gossamer.members.plan import EventRefused, Ping
+from gossamer.members.plan import SUPERSEDED, EventRefused, Ping
 from gossamer.members.seats import next_expiry
 from gossamer.sim.clock import to_ns
 from gossamer.sim.cuts import Cuts
@@ -149,7 +149,7 @@ class Office:
         """Return the processes that have finished, and wait until the coordinator knows."""
         seats = self._run.membership.seats
         told = {seat.worker for seat in seats if seat.phase == "finished"}
-        self._finished = [p for p in self._finished if p.place not in told]
+        self._finished = [p for p in self._finished if p.place in self._run.finished - told]
         return self._finished
 
     def _dismiss(self, worker: int) -> None:
@@ -274,6 +274,22 @@ class Office:
             self.commit()
 
         self._to_coordinator(process.place, arrive)
+
+    def finish(self, process: Connected, event: Callable[[float], object]) -> None:
+        """Tell the coordinator that a worker has finished; its result counts unless refused."""
+        run, place = self._run, process.place
+        run.finished.add(place)
+        run.finishing.add(place)
+
+        def arrive(now_s: float) -> None:
+            run.finishing.remove(place)
+            try:
+                event(now_s)
+            except EventRefused as refused:
+                if refused.code == SUPERSEDED:
+                    run.finished.remove(place)
+
+        self.tell(process, arrive)
 
     async def ask(self, place: int, event: Callable[[float], R]) -> R:
         """Send the coordinator an event, again where it is refused for now; its result."""

@@ -156,7 +156,9 @@ class SimWorker(Worker):
 
     def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
         """Return the event that this process leaves."""
-        request = LeaveRequest(**self.identity(), cause=cause, reason=reason)
+        request = LeaveRequest(
+            **self.identity(), cause=cause, reason=reason, left_out=self.left_out
+        )
         return lambda now_s: self._run.membership.leave(request, now_s)
 
     async def _reassign(self, entry: Entry, reason: str) -> None:

@@ -179,9 +179,8 @@ class World:
         if isinstance(state, Crash):
             return self._ends(process, Absence(state.return_ns, "crashed"))
         if state is not None:
-            run.finished.add(worker)
             run.stats[worker].finished_ns = run.loop.time_ns()
-            self._office.tell(process, process.leaves("finished", "did the last round"))
+            self._office.finish(process, process.leaves("finished", "did the last round"))
         self._left(process)
         return None
 
