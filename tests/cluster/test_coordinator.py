@@ -891,6 +891,19 @@ async def test_two_coordinators_do_not_share_a_store_or_a_port(tmp_path: Path) -
         Coordinator(settings(tmp_path, configuration={**RECIPE, "seed": 1}))
 
 
+async def test_fewer_workers_must_not_leave_the_newest_state_behind(tmp_path: Path) -> None:
+    async with running(tmp_path, workers=3) as (first, address):
+        for index, newest in enumerate((4, 9, 10)):
+            worker, run_id = Worker(address), first.membership.run_id
+            await worker.join(worker=index, run_id=run_id, checkpoint_rounds=[newest])
+            await worker.client.leave("stopped", "by its user", timeout_s=BOUND_S)
+            await worker.die()
+    with pytest.raises(ConfigError, match="round 10 with worker 2, which 1 workers would leave"):
+        Coordinator(settings(tmp_path, workers=1))
+    async with running(tmp_path, workers=2):  # one round may be lost, as by any stop
+        pass
+
+
 async def test_a_run_that_has_ended_goes_on_with_more_rounds_and_workers(tmp_path: Path) -> None:
     about = {"workers": 1, "rounds": 12}
     async with running(tmp_path, **about) as (first, address), workers(address, 1) as (only,):

@@ -192,6 +192,14 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
                 f"it was, and change that after `gossamer stop`"
             )
+        done = [max([s["rounds_completed"], *s["checkpoint_rounds"]]) for s in membership["seats"]]
+        if not self.syncers and max(done) > max(done[: self.workers]) + 1:
+            furthest = done.index(max(done))
+            raise ConfigError(
+                f"the run has reached round {done[furthest]} with worker {furthest}, which "
+                f"{self.workers} workers would leave behind; go on with {furthest + 1} until the "
+                f"others have saved that state, or remove {self.store} to do without it"
+            )
         return True
 
 
