@@ -15,7 +15,7 @@ from test_launch import PATIENCE_S, wait_for
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.checkpoint_folders import FolderLock, seal
+from gossamer.checkpoint_folders import FolderLock, complete, seal
 from gossamer.cluster.certs import Credentials, issue
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import SiteProgram
@@ -61,6 +61,42 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     assert len(list(Path("run").glob("worker-*/model/*.safetensors"))) == 2
     assert cli.run(["launch", "--resume", "run"]) == 2
     assert "has finished" in capsys.readouterr().err
+
+
+UNSAVED = """
+import os, signal, sys, time, torch, gossamer as gm
+number, at = map(int, sys.argv[1:])
+signal.signal(number, signal.SIG_DFL)  # `nohup` would have it ignored
+model = torch.nn.Linear(2, 1)
+with gm.join(method=gm.DiLoCo(inner_steps=2), model=model, checkpoint_every=3) as run:
+    while run.step(0.0):
+        if run.steps_completed == at:
+            if not (child := os.fork()):
+                signal.raise_signal(number)
+                os._exit(0)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -number
+            os.kill(os.getpid(), number)
+            while not (at == 9 and run._process._saves_and_ends):
+                time.sleep(0.01)
+"""
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize(
+    ("number", "at", "saved", "end"),
+    [(signal.SIGHUP, 9, 5, "exit code 130"), (signal.SIGTERM, 7, 3, "killed by SIGTERM")],
+    ids=["unsaved rounds", "nothing to save"],
+)
+def test_a_signal_ends_a_program_without_losing_a_round(
+    tmp_path: Path, number: int, at: int, saved: int, end: str
+) -> None:
+    (tmp_path / "loop.py").write_text(UNSAVED)
+    command = [sys.executable, "-m", "gossamer", "launch", "--method", "diloco:inner_steps=2"]
+    command += ["--workers", "1", "--rounds", "9", "--out", "run", "--restarts", "0", "--"]
+    command += ["python", "loop.py", str(number), str(at)]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert max(complete(tmp_path / "run" / "worker-000")) == saved
+    assert end in ended.stderr
 
 
 @pytest.mark.parametrize(

@@ -37,6 +37,7 @@ from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.control import Client
 from gossamer.cluster.listener_thread import ListenerThread
 from gossamer.cluster.own_model import Optimizers, OwnModel, Predict, Schedulers
+from gossamer.cluster.own_signals import SavingSignals
 from gossamer.cluster.own_values import MasterWeights
 from gossamer.cluster.own_work import OwnWork
 from gossamer.cluster.placement import Placement
@@ -148,7 +149,7 @@ def join(
             that `from_pretrained` loads.
         rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
             sends no faster, and divides it evenly between its peers; None: no limit.
-        checkpoint_every: rounds between checkpoints; 0: none.
+        checkpoint_every: rounds between checkpoints; 0: none. SIGTERM saves the rounds between.
         rejoin_moments: source of the optimizer state of a worker that joins or returns.
         batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
             give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
@@ -263,6 +264,8 @@ class Run:
     def __enter__(self) -> Run:
         self._check_new()
         self._is_inside = True
+        may_be_unsaved = self._options.folder is not None and self._options.checkpoint_every != 1
+        self._signals = SavingSignals(is_wanted=may_be_unsaved and self._site.size == 1)
         try:
             self._own.begin()
             if self._site.speaks:
@@ -428,6 +431,7 @@ class Run:
         Args:
             error: of the user's program, which the others are told.
         """
+        self._signals.close()
         if self._result is not None and not self._result.done():
             self._begun.wait()
             assert self._loop is not None
@@ -487,6 +491,7 @@ class Run:
                 digests=False,
                 journal=True,
             )
+            self._signals.tell(self._process.end_after_round)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
             return await self._process.run()

@@ -221,9 +221,7 @@ class Process(Participant):
         """
         tell = partial(self._client.leave, "finished", self.finished, left_out=self.left_out)
         try:
-            if (
-                await tell() or self._newest_view().phase == "ended"
-            ):  # before this process
+            if await tell() or self._newest_view().phase == "ended":  # before this process
                 return
             self._client.check_reach()
             self._warn(

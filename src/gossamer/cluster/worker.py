@@ -13,6 +13,7 @@ from typing import Any
 
 from gossamer.cluster.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.job import Job
 from gossamer.cluster.journal import Journal
 from gossamer.cluster.process import FILES_AT_MOST_S, Events, Process, Work, silent
 from gossamer.cluster.reservations import free_port, keep_place
@@ -93,7 +94,9 @@ class WorkerProcess(Process, Worker):
         saves = self.root is not None and not self._method.num_syncers  # syncers have their own
         if unsaved and saves and self._in_method and not self._saves_and_ends:
             self._saves_and_ends = True
-            self._warn(f"round {completed} is not saved: ending after this round (again: at once)")
+            self.progress.report_now.set()
+            again = " (again: at once)" if isinstance(self.job, Job) else ""
+            self._warn(f"round {completed} is not saved: ending after this round{again}")
         return self._saves_and_ends
 
     async def _close(self) -> None:
@@ -183,6 +186,7 @@ class WorkerProcess(Process, Worker):
                 starting=progress.starting,
                 **progress.of_waiting(),
                 unreached=self._transport.unreached,
+                ending=self._saves_and_ends,
                 loss=progress.loss,
                 utilization=progress.utilization(),
                 blocked_s=progress.blocked_s(),

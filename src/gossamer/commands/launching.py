@@ -72,12 +72,6 @@ class RecipeSession(Session):
         if self._saves_at_stop:
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
 
-    def _is_saving(self) -> bool:
-        membership = self._coordinator.membership
-        running = {seat.worker for seat in membership.seats if seat.phase == "running"}
-        trains = running.intersection(self._supervisor.alive).difference(membership.overdue)
-        return self._saves_at_stop and bool(trains)
-
     def _program(self, place: int, coordinator: str) -> Program:
         folder, num_workers = self._plan.folder.path.resolve(), len(self._workers)
         role: Role = "worker" if place < num_workers else "syncer"

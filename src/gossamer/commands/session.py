@@ -52,6 +52,7 @@ class Session(ABC):
     """
 
     stopping = "stopping after the step that each worker is in (again: at once)"
+    _saves_at_stop = False  # known here; a user's program says so in its reports
     too_late = "killed, as their step took too long"
 
     def __init__(
@@ -152,7 +153,10 @@ class Session(ABC):
 
     def _is_saving(self) -> bool:
         """Return whether a stopped worker may be completing its round, to save it."""
-        return False
+        membership = self._coordinator.membership
+        running = [seat for seat in membership.seats if seat.phase == "running"]
+        saving = {s.worker for s in running if self._saves_at_stop or s.figures.get("ending")}
+        return bool(saving.intersection(self._supervisor.alive).difference(membership.overdue))
 
     def _let_end(self) -> None:
         """Kill the processes that hang when the run is over: they would never end."""

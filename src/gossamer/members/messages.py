@@ -237,6 +237,7 @@ class Figures(Message):
     bytes_sent: Counter = 0
     hidden_s: Seconds = 0.0  # of training, with communication behind it
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
+    ending: bool = False  # it completes its round to save it, as a signal has asked
 
 
 class Blame(Message):
