@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -39,6 +40,8 @@ _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH
 os.environ["PATH"] = os.pathsep.join(
     [str(Path(sys.executable).parent), os.environ["PATH"], *_ADMIN]
 )
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # by `nohup`; programs would inherit that
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def _is_of_this_test(record: logging.LogRecord) -> bool:

@@ -308,7 +308,7 @@ def run_worker(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
             rate=options.get("rate"),
             delay_s=options.get("delay_s", 0.0),
         ),
-        folder=Path(options["folder"]) if options.get("folder") else None,
+        folder=options.get("folder") or None,
         worker=options.get("worker"),
         events=tell,
     )
@@ -381,6 +381,7 @@ def run_program(options: dict[str, Any], address: str) -> None:
     """One forked process, from its connection with the test to its end."""
     if options.get("namespace"):
         enter_namespace(options["namespace"])
+    os.chdir(options.get("cwd", "."))
     line = socket.socket(socket.AF_UNIX)
     line.connect(address)
 

@@ -904,6 +904,20 @@ async def test_fewer_workers_must_not_leave_the_newest_state_behind(tmp_path: Pa
         pass
 
 
+async def test_a_state_that_the_run_has_gone_on_without_does_not_count_for_that(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, workers=2, min_workers=1, start_timeout=0) as (first, address):
+        for index, newest in ((1, 10), (0, 4)):
+            worker, run_id = Worker(address), first.membership.run_id
+            await worker.join(worker=index, run_id=run_id, checkpoint_rounds=[newest])
+            await worker.sees(lambda view: view.phase == "running")
+            await worker.client.leave("stopped", "by its user", timeout_s=BOUND_S)
+            await worker.die()
+    async with running(tmp_path, workers=1):
+        pass
+
+
 async def test_a_run_that_has_ended_goes_on_with_more_rounds_and_workers(tmp_path: Path) -> None:
     about = {"workers": 1, "rounds": 12}
     async with running(tmp_path, **about) as (first, address), workers(address, 1) as (only,):

@@ -66,7 +66,6 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
 UNSAVED = """
 import os, signal, sys, time, torch, gossamer as gm
 number, at = map(int, sys.argv[1:])
-signal.signal(number, signal.SIG_DFL)  # `nohup` would have it ignored
 model = torch.nn.Linear(2, 1)
 with gm.join(method=gm.DiLoCo(inner_steps=2), model=model, checkpoint_every=3) as run:
     while run.step(0.0):
@@ -76,16 +75,21 @@ with gm.join(method=gm.DiLoCo(inner_steps=2), model=model, checkpoint_every=3) a
                 os._exit(0)
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -number
             os.kill(os.getpid(), number)
-            while not (at == 9 and run._process._saves_and_ends):
+            while not run._process._saves_and_ends:
                 time.sleep(0.01)
+open("went on", "w").close()
 """
 
 
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     ("number", "at", "saved", "end"),
-    [(signal.SIGHUP, 9, 5, "exit code 130"), (signal.SIGTERM, 7, 3, "killed by SIGTERM")],
-    ids=["unsaved rounds", "nothing to save"],
+    [
+        (signal.SIGHUP, 9, 5, "exit code 130"),
+        (signal.SIGTERM, 7, 3, "killed by SIGTERM"),
+        (signal.SIGTERM, 17, 9, ""),
+    ],
+    ids=["unsaved rounds", "nothing to save", "in the last round"],
 )
 def test_a_signal_ends_a_program_without_losing_a_round(
     tmp_path: Path, number: int, at: int, saved: int, end: str
@@ -94,9 +98,11 @@ def test_a_signal_ends_a_program_without_losing_a_round(
     command = [sys.executable, "-m", "gossamer", "launch", "--method", "diloco:inner_steps=2"]
     command += ["--workers", "1", "--rounds", "9", "--out", "run", "--restarts", "0", "--"]
     command += ["python", "loop.py", str(number), str(at)]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    ended = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=PATIENCE_S
+    )
     assert max(complete(tmp_path / "run" / "worker-000")) == saved
-    assert end in ended.stderr
+    assert end in ended.stderr and not (tmp_path / "went on").exists()
 
 
 @pytest.mark.parametrize(
@@ -232,6 +238,15 @@ def test_programs_that_resume_after_the_last_round_may_write_their_results() -> 
     session._coordinator.membership.seats = [Seat(0, "worker", phase="running"), Seat(1, "worker")]
     ProgramSession._let_end(session)
     session._supervisor.end.assert_called_once_with({1})
+
+
+def test_a_stop_waits_for_the_programs_that_have_said_that_they_will_save() -> None:
+    """They say so beforehand: a signal is not handled until a long call of torch has returned."""
+    session = Mock(_saves_at_stop=False, _supervisor=Mock(alive=[0]))
+    for saves in (False, True):
+        seat = Seat(0, "worker", phase="running", figures={"saves_at_signal": saves})
+        session._coordinator.membership = Mock(seats=[seat], overdue={})
+        assert ProgramSession._is_saving(session) == saves
 
 
 def test_each_worker_on_this_machine_has_gpus_of_its_own(

@@ -258,30 +258,43 @@ def test_a_worker_that_comes_back_when_all_others_have_ended_says_what_to_do(
     assert error["type"] == "RunFailed" and "start them again" in error["message"]
 
 
-def test_a_process_that_was_given_up_before_it_finished_has_no_result(cluster: Start) -> None:
-    """The others may repeat the last average without it. Simulated: fault plan 4512."""
-    run = cluster(**{**RUN, "rounds": 2, "workers": 2, "saves": True})
-    run.start_all({worker: [("finishing", 2)] for worker in range(2)})
-    for process in run.workers.values():
-        process.wait("held")
+LAST_VOTES = {"kind": "outer", "phase": 2, "round_index": 1, "attempt": 0}
+
+
+@pytest.mark.parametrize("others", ["finish", "die"])
+def test_a_process_that_was_given_up_before_it_finished_has_the_result_only_if_nobody_else_has(
+    cluster: Start, others: str
+) -> None:
+    """The others repeat the last average without it. Simulated: fault plan 4512."""
+    run = cluster(**{**RUN, "rounds": 2, "deadline_s": 8.0, "saves": True})
+    url = run.folder / "url"
+    for worker in range(3):
+        files = {"folder": f"file://{url}", "cwd": str(run.folder)}
+        run.start(worker, hold=[("finishing", 2)], mute={} if worker else LAST_VOTES, **files)
     frozen = run.workers[0]
+    frozen.wait("held")
     frozen.stop()
-    run.coordinator.wait("lost", worker=0)
+    for process in run.others(0):
+        process.wait("held")
     frozen.resume()
     frozen.go()
-    assert "may differ" in frozen.wait("error", type="TooLate")["message"]
-    run.workers[1].go()
-    run.finish(1)
-    models = sorted(run.folder.rglob("final.safetensors"))
-    assert [model.parent.name for model in models] == ["superseded", "worker-001"]
+    frozen.wait_until("wait for the verdict", lambda it: "has finished" in str(it.find("warning")))
+    if others == "die":
+        for process in run.others(0):
+            process.kill()
+        run.finish(0)
+    else:
+        run.workers[1].go()
+        assert "their model is the result" in frozen.wait("error", type="TooLate")["message"]
+    (model,) = (url / "worker-000").rglob("final.safetensors")
+    assert model.parent.name == ("worker-000" if others == "die" else "superseded")
 
 
 def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluster: Start) -> None:
     """Worker 0 hears all votes and saves; the others do not hear it."""
     run = cluster(**{**RUN, "rounds": 2, "deadline_s": 60.0, "checkpoint_every": 1, "saves": True})
-    votes = {"kind": "outer", "phase": 2, "round_index": 1}
     for worker in range(3):
-        run.start(worker, hold=[("finishing", 2)], mute={} if worker else votes)
+        run.start(worker, hold=[("finishing", 2)], mute={} if worker else LAST_VOTES)
     run.workers[0].wait("boundary", round=2)
     run.workers[0].kill()
     again = run.start(0)

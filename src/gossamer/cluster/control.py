@@ -53,7 +53,7 @@ from gossamer.members.messages import (
     decode,
     encode,
 )
-from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED
+from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator can be told of the run by `Restore`
@@ -379,7 +379,8 @@ class Client:
             try:
                 return await self._call(method, request, kind)
             except _Away as away:
-                failures += 1
+                # A coordinator ends soon after its run, so its verdict is asked for often.
+                failures = 2 if _code(away) == UNDECIDED else failures + 1
                 if away.refusal is None or _code(away) in ("run", FORGOTTEN):
                     refused_since_s = None
                     self._lost(str(away))

@@ -431,7 +431,6 @@ class Run:
         Args:
             error: of the user's program, which the others are told.
         """
-        self._signals.close()
         if self._result is not None and not self._result.done():
             self._begun.wait()
             assert self._loop is not None
@@ -446,6 +445,7 @@ class Run:
         self._own.close()
         self._site.close()
         self._is_inside, self._has_left = False, True
+        self._signals.close(self._own.outcome)
 
     def _stop(self, error: BaseException | None) -> None:
         if self._process is not None:
@@ -491,7 +491,7 @@ class Run:
                 digests=False,
                 journal=True,
             )
-            self._signals.tell(self._process.end_after_round)
+            self._signals.tell(self._process)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
             return await self._process.run()

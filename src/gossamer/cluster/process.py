@@ -230,7 +230,7 @@ class Process(Participant):
             )
             await tell(timeout_s=RESTART_S)
         except TooLate:
-            set_results_aside(self.root, self.job.result)
+            set_results_aside(self.root, self.job.result, self._copies)
             raise
         except (OutOfSync, RunFailed):  # the work is done all the same
             return

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.tensor_file import write_tensors
+from gossamer.cluster.url_copy import UrlCopy
 from gossamer.files import to_json, write_atomically
 from gossamer.training.replica import Replica
 
@@ -19,7 +20,7 @@ def write_summary(root: Path, summary: dict[str, Any]) -> None:
     write_atomically(root / SUMMARY, to_json(summary, indent=1))
 
 
-def set_results_aside(root: Path | None, model: str) -> None:
+def set_results_aside(root: Path | None, model: str, copies: UrlCopy | None) -> None:
     """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
     if root is not None:
         aside = root / "superseded"
@@ -27,6 +28,8 @@ def set_results_aside(root: Path | None, model: str) -> None:
         aside.mkdir()
         for name in (model, SUMMARY):
             (root / name).rename(aside / name)
+    if copies is not None:
+        copies.withdraw((model, SUMMARY))
 
 
 def write_final(root: Path, replica: Replica) -> None:

@@ -192,7 +192,12 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
                 f"it was, and change that after `gossamer stop`"
             )
-        done = [max([s["rounds_completed"], *s["checkpoint_rounds"]]) for s in membership["seats"]]
+        seats = membership["seats"]
+        recent = [s for s in seats if s["generation"] == max(o["generation"] for o in seats)]
+        done = [
+            max([s["rounds_completed"], *(s["checkpoint_rounds"] if s in recent else ())])
+            for s in seats
+        ]
         if not self.syncers and max(done) > max(done[: self.workers]) + 1:
             furthest = done.index(max(done))
             raise ConfigError(

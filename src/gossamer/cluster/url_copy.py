@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -82,6 +82,7 @@ class UrlCopy:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer-copies")
         self._held = home.folder / ".copying"
         self._next: Future[None] | None = None
+        self._withdrawn: tuple[str, ...] = ()
         self._copied: dict[str, tuple[int, int]] = {}  # size and time of each file then
 
     # ------------------------------------------------------------------------------------- to it
@@ -92,6 +93,11 @@ class UrlCopy:
         if not waits:  # a copy that has not started yet will include the new files
             self._next = self._thread.submit(self._copy)
             self._next.add_done_callback(self._look)
+
+    def withdraw(self, names: Sequence[str]) -> None:
+        """Start a copy as `push` does, after which these files or folders are not at the URL."""
+        self._withdrawn = tuple(names)
+        self.push()
 
     async def settle(self) -> None:
         """Wait until all that was pushed is there, or the last copy has failed repeatedly."""
@@ -121,6 +127,9 @@ class UrlCopy:
         if here:
             self._copy_checkpoint(*list(here.items())[-1])
             shutil.rmtree(self._held, ignore_errors=True)
+        for name in self._withdrawn:
+            if self._system.exists(f"{self._place}/{name}"):
+                self._system.rm(f"{self._place}/{name}", recursive=True)
         for path in self._others():
             self._put(path, path.relative_to(self._folder).as_posix())
 

@@ -52,6 +52,7 @@ class WorkerProcess(Process, Worker):
     """
 
     finished = "did the last round"
+    hears_signals = False  # in a user's program: they call `end_after_round`
 
     _checkpoints: WorkerCheckpoints | None = None
 
@@ -88,13 +89,16 @@ class WorkerProcess(Process, Worker):
 
     # ------------------------------------------------------------------------------ start and end
 
-    def end_after_round(self) -> bool:
-        completed = self.progress.rounds_completed
-        unsaved = completed not in (0, self._saved_round)
+    @property
+    def _is_unsaved(self) -> bool:
+        """Return whether ending now would lose completed rounds that it can save."""
         saves = self.root is not None and not self._method.num_syncers  # syncers have their own
-        if unsaved and saves and self._in_method and not self._saves_and_ends:
-            self._saves_and_ends = True
-            self.progress.report_now.set()
+        is_new = self.progress.rounds_completed not in (0, self._saved_round)
+        return is_new and saves and self._in_method
+
+    def end_after_round(self) -> bool:
+        if self._is_unsaved and not self._saves_and_ends:
+            self._saves_and_ends, completed = True, self.progress.rounds_completed
             again = " (again: at once)" if isinstance(self.job, Job) else ""
             self._warn(f"round {completed} is not saved: ending after this round{again}")
         return self._saves_and_ends
@@ -186,7 +190,7 @@ class WorkerProcess(Process, Worker):
                 starting=progress.starting,
                 **progress.of_waiting(),
                 unreached=self._transport.unreached,
-                ending=self._saves_and_ends,
+                saves_at_signal=self._saves_and_ends or (self.hears_signals and self._is_unsaved),
                 loss=progress.loss,
                 utilization=progress.utilization(),
                 blocked_s=progress.blocked_s(),

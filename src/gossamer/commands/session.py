@@ -155,7 +155,9 @@ class Session(ABC):
         """Return whether a stopped worker may be completing its round, to save it."""
         membership = self._coordinator.membership
         running = [seat for seat in membership.seats if seat.phase == "running"]
-        saving = {s.worker for s in running if self._saves_at_stop or s.figures.get("ending")}
+        saving = {
+            s.worker for s in running if self._saves_at_stop or s.figures.get("saves_at_signal")
+        }
         return bool(saving.intersection(self._supervisor.alive).difference(membership.overdue))
 
     def _let_end(self) -> None:

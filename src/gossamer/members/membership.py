@@ -584,6 +584,9 @@ class Membership:
             self.log.restart(round_index, members)
             self.log.start(max(rounds.values()) - 1)
         self.phase = "running"
+        for seat in workers_of(self.seats):
+            if not seat.alive:  # the run has gone on without what it had
+                seat.rounds_completed, seat.checkpoint_rounds = 0, ()
         for seat in founders:
             first = rounds.get(seat.worker, 0)
             seat.phase, seat.round_started = "running", first - 1

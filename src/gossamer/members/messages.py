@@ -237,7 +237,7 @@ class Figures(Message):
     bytes_sent: Counter = 0
     hidden_s: Seconds = 0.0  # of training, with communication behind it
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
-    ending: bool = False  # it completes its round to save it, as a signal has asked
+    saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
 
 
 class Blame(Message):

@@ -62,7 +62,7 @@ class Plan:
         return "syncer" if self.num_workers <= index < self.num_planned else "worker"
 
 
-SUPERSEDED = "superseded"  # refusal of a worker's result: the others have finished without it
+SUPERSEDED, UNDECIDED = "superseded", "undecided"  # refusals of a result, see `check_result`
 
 
 class EventRefused(Exception):

@@ -18,7 +18,7 @@ from gossamer.members.messages import (
     Phase,
     Role,
 )
-from gossamer.members.plan import SUPERSEDED, EventRefused, Plan
+from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Plan
 
 ALIVE = ("waiting", "joining", "running")
 CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
@@ -343,20 +343,19 @@ def is_superseded(seats: Sequence[Seat], seat: Seat, num_rounds: int) -> bool:
 
 
 def check_result(seats: Sequence[Seat], request: LeaveRequest, plan: Plan) -> None:
-    """Raise `EventRefused` if a worker has finished after it was given up, and may differ.
+    """Raise `EventRefused` if the others have finished without a worker that says it has finished.
 
-    Workers that still run may yet repeat the last average. Beside syncers all results differ.
+    The refusal is temporary while they run, as they may yet repeat the last average, or be lost.
     """
     seat = next((s for s in seats if s.worker == request.worker and s.phase == "lost"), None)
     if seat is None or seat.incarnation != request.incarnation or plan.num_syncers:
         return
-    if any(s.phase == "running" for s in seats) or is_superseded(seats, seat, plan.num_rounds):
-        raise EventRefused(
-            SUPERSEDED,
-            f"worker {seat.worker} was given up before it finished, so its model may differ from "
-            f"the run's result, which is in the folders of the other workers",
-            permanent=True,
-        )
+    given_up = f"worker {seat.worker} was given up before it finished"
+    if is_superseded(seats, seat, plan.num_rounds):
+        text = "the others have repeated the last average without it; their model is the result"
+        raise EventRefused(SUPERSEDED, f"{given_up}, and {text}", permanent=True)
+    if any(other.phase == "running" for other in seats):
+        raise EventRefused(UNDECIDED, f"{given_up}, and the others still run", permanent=False)
 
 
 def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int | None:

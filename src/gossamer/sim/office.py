@@ -23,7 +23,7 @@ from gossamer.members.dismissal import dismiss
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report, View, WatchRequest
 from gossamer.members.overview import view_of
-from gossamer.members.plan import SUPERSEDED, EventRefused, Ping
+from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Ping
 from gossamer.members.seats import next_expiry
 from gossamer.sim.clock import to_ns
 from gossamer.sim.cuts import Cuts
@@ -75,6 +75,7 @@ class Office:
         self._store: dict[str, Any] | None = None  # of a coordinator that is away
         self._loses_store = False
         self._finished: list[Connected] = []
+        self._results: dict[int, Callable[[float], object]] = {}  # see `finish`
         self._to_dismiss: set[int] = set()  # workers for which somebody will ask again
         self._mind_itself(self._loop.time_ns() - 1)
         for leave in run.settings.faults.leaves:
@@ -277,19 +278,24 @@ class Office:
 
     def finish(self, process: Connected, event: Callable[[float], object]) -> None:
         """Tell the coordinator that a worker has finished; its result counts unless refused."""
-        run, place = self._run, process.place
-        run.finished.add(place)
-        run.finishing.add(place)
+        self._run.finished.add(process.place)
+        self._run.finishing.add(process.place)
+        self.tell(process, lambda now_s: self._results.update({process.place: event}))
 
-        def arrive(now_s: float) -> None:
-            run.finishing.remove(place)
+    def _judge_results(self) -> None:
+        """Apply the events of `finish`; those that are not decided yet stay for the next time."""
+        for place, event in list(self._results.items()):
             try:
-                event(now_s)
+                event(self._event_s())
             except EventRefused as refused:
+                if refused.code == UNDECIDED:
+                    continue
                 if refused.code == SUPERSEDED:
-                    run.finished.remove(place)
-
-        self.tell(process, arrive)
+                    self._run.finished.remove(place)
+            self._run.finishing.remove(place)
+            del self._results[place]
+            self._judge_results()  # it may have decided an earlier one
+            return
 
     async def ask(self, place: int, event: Callable[[float], R]) -> R:
         """Send the coordinator an event, again where it is refused for now; its result."""
@@ -318,6 +324,7 @@ class Office:
 
     def commit(self) -> None:
         """Send the processes what has changed, and dial those that the membership suspects."""
+        self._judge_results()
         membership = self._run.membership
         for kind, fields in membership.take_events():
             self._publish(kind, fields)
