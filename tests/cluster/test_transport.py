@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from functools import partial
 from typing import Any
@@ -14,6 +15,8 @@ from transports import connected
 from gossamer.cluster.addresses import is_loopback
 from gossamer.cluster.inbox import Inbox
 from gossamer.cluster.limits import Limits
+from gossamer.cluster.outbox import Sending
+from gossamer.cluster.route import Route
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.cluster.wire import Header, Reply, pack_reply
 from gossamer.comm.context import Tag
@@ -333,3 +336,20 @@ def test_loopback_is_known(host: str, expected: bool) -> None:
 def test_the_share_of_a_peer_is_four_payloads_or_64_mib() -> None:
     assert Limits(payload_max=1000).untaken_bytes == 64 * 2**20
     assert Limits(payload_max=1e9).untaken_bytes == 4e9
+
+
+async def test_a_transfer_ends_although_grpc_swallows_its_cancellation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It does where the connection breaks in the moment in which the watchdog gives up."""
+
+    async def breaks_when_cancelled(*_: Any) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        monkeypatch.setattr(Route, "channel", lambda *_: None)  # no later attempt gets through
+        raise asyncio.InvalidStateError
+
+    monkeypatch.setattr(Sending, "_read", breaks_when_cancelled)
+    async with connected(Limits(keepalive=0.1), grace_s=0.0) as (here, _):
+        with pytest.raises(LinkFailed, match="nothing moved"):
+            await here.send(1, TAG, VALUES).delivered()

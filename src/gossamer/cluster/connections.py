@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -106,6 +109,24 @@ def new_server(
     if port == 0:
         raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
     return server, join_address(host, port)
+
+
+@contextmanager
+def cancellable() -> Iterator[None]:
+    """Raise `CancelledError` in place of a call's error if the task was cancelled meanwhile.
+
+    gRPC swallows a cancellation that comes just when the call fails. A loop that repeats the call
+    would then never end.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    except Exception as error:
+        if task.cancelling() > before:
+            raise asyncio.CancelledError from error
+        raise
 
 
 def common_name_of(context: aio.ServicerContext[Any, Any]) -> str:

@@ -23,7 +23,7 @@ import grpc
 import grpc.aio
 
 from gossamer.cluster.certs import COORDINATOR, Credentials, protected_address
-from gossamer.cluster.connections import call_timeout_s, open_channel
+from gossamer.cluster.connections import call_timeout_s, cancellable, open_channel
 from gossamer.cluster.handshake import tls_fault
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.fingerprint import canonical, fingerprint
@@ -401,7 +401,8 @@ class Client:
         self.calls[method] += 1
         call: Any = self._channel.unary_unary(f"/{SERVICE}/{method}")
         try:
-            data = await call(encode(request), timeout=self._call_timeout_s)
+            with cancellable():
+                data = await call(encode(request), timeout=self._call_timeout_s)
         except grpc.aio.AioRpcError as error:
             raise _Away(await self._away(error)) from None
         answer = self._read(data, kind)

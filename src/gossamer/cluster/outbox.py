@@ -11,6 +11,7 @@ import grpc
 from grpc import aio
 from torch import Tensor
 
+from gossamer.cluster.connections import cancellable
 from gossamer.cluster.pacing import Line, Turn, Watchdog
 from gossamer.cluster.route import Route
 from gossamer.cluster.wire import (
@@ -215,7 +216,8 @@ class Sending:
         try:
             while True:
                 try:
-                    verdict = await self._attempt()
+                    with cancellable():
+                        verdict = await self._attempt()
                     if verdict.reason is not Reason.GONE or verdict.kind == "accepted":
                         break
                     trouble = verdict.text  # it may not know yet that we are back
