@@ -123,7 +123,7 @@ def cancellable() -> Iterator[None]:
     before = task.cancelling()
     try:
         yield
-    except Exception as error:
+    except Exception as error:  # of any type, as callers wrap gRPC's; none is swallowed
         if task.cancelling() > before:
             raise asyncio.CancelledError from error
         raise

@@ -192,12 +192,7 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
                 f"it was, and change that after `gossamer stop`"
             )
-        seats = membership["seats"]
-        recent = [s for s in seats if s["generation"] == max(o["generation"] for o in seats)]
-        done = [
-            max([s["rounds_completed"], *(s["checkpoint_rounds"] if s in recent else ())])
-            for s in seats
-        ]
+        done = _rounds_reached(membership["seats"])
         if not self.syncers and max(done) > max(done[: self.workers]) + 1:
             furthest = done.index(max(done))
             raise ConfigError(
@@ -206,6 +201,13 @@ class CoordinatorSettings(FoundingSettings):
                 f"others have saved that state, or remove {self.store} to do without it"
             )
         return True
+
+
+def _rounds_reached(seats: list[dict[str, Any]]) -> list[int]:
+    """Return how far each stored seat has come; checkpoints of earlier generations do not count."""
+    newest = max(seat["generation"] for seat in seats)
+    saved = [seat["checkpoint_rounds"] if seat["generation"] == newest else [] for seat in seats]
+    return [max([seat["rounds_completed"], *own]) for seat, own in zip(seats, saved, strict=True)]
 
 
 def _without(keys: Container[str], document: Any) -> Any:

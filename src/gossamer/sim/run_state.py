@@ -123,7 +123,7 @@ class RunState:
         self.processes: set[int] = set()  # workers that have one
         self.in_method: set[int] = set()  # workers that take part
         self.finished: set[int] = set()  # workers that have done the last round
-        self.finishing: set[int] = set()  # those of them that the coordinator has yet to hear
+        self.finishing: set[int] = set()  # those of them whose result has no verdict yet
         self.absences: dict[int, Absence] = {}  # of workers without a process
         self.syncer_states: dict[int, MethodState] = {}  # as at the last checkpoint of each
         self.syncer_absences: dict[int, Absence] = {}
