@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -50,10 +51,10 @@ def _of_payload(damage: Damage, phase: int | None = None) -> Change:
     return change
 
 
-def _of_round(shift: int) -> Change:
+def _of_tag(name: str, shift: int) -> Change:
     def change(message: Outgoing) -> Outgoing:
-        index = max(0, message.tag.round_index + shift)
-        return replace(message, tag=message.tag._replace(round_index=index))
+        wrong: dict[str, Any] = {name: max(0, getattr(message.tag, name) + shift)}
+        return replace(message, tag=message.tag._replace(**wrong))
 
     return change
 
@@ -71,9 +72,11 @@ FAULTS: dict[str, Change] = {
     "votes against": _of_payload(torch.zeros_like, _VOTES),
     "votes for another result": _of_payload(_flipped, _VOTES),
     "other means": _of_payload(_flipped, _MEANS),
-    "the next round": _of_round(1),
-    "a later round": _of_round(5),
-    "an earlier round": _of_round(-1),
+    "the next round": _of_tag("round_index", 1),
+    "a later round": _of_tag("round_index", 5),
+    "an earlier round": _of_tag("round_index", -1),
+    **{f"the next {name}": _of_tag(name, 1) for name in ("attempt", "phase", "segment", "epoch")},
+    "another part": _of_tag("part", -1),
 }
 """By name: what a faulty worker does to a message, without knowing of it."""
 

@@ -184,7 +184,7 @@ class FaultCase:
         """Return whether a faulty peer has caused a loss in a way that ARCHITECTURE.md lists."""
         fault = "" if self.faulty is None else self.faulty.fault
         if not self._reduces_all:
-            return fault == "an earlier round"
+            return False
         if fault == "other means":  # and no third worker to decide
             return re.search(r"that differ are: \d, \d\.", loss["reason"]) is not None
         if fault in ("the next round", "a later round"):  # while most workers are not heard

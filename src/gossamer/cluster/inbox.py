@@ -43,6 +43,10 @@ class IncomingMessage(Parcel):
         """Return whether its bytes are left on the way until there is room."""
         return self.is_coming and self.raw is None
 
+    @property
+    def bytes_so_far(self) -> int:
+        return self.received
+
     def allocate(self) -> None:
         """Give it memory. Raises `Refused` where there is none."""
         header = self.header
@@ -238,10 +242,6 @@ class Inbox(Mailbox[IncomingMessage]):
         for key in [k for k in self._waiting if k[0] == src and not self._is_coming(k)]:
             if self._waits_since[key] <= since:
                 self._give_up(key, lost)
-
-    def _is_coming(self, key: Key) -> bool:
-        entry = self._parcels.get(key)
-        return entry is not None and entry.is_coming
 
     def begin_round(self, round_index: int) -> None:
         super().begin_round(round_index)

@@ -20,9 +20,9 @@ from gossamer.cluster.process_memory import return_unused_memory
 from gossamer.comm.context import TrainReport
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.members.context import Progress
 from gossamer.members.messages import Busy
 from gossamer.members.participant import Stopped
+from gossamer.members.progress import Progress
 from gossamer.training.devices import Sideline
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica

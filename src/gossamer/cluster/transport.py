@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -32,6 +33,7 @@ from gossamer.cluster.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.wire import ID_BYTES, NO_LIFE, Header
 from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.mailbox import Notify
 from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
@@ -214,6 +216,12 @@ class GrpcTransport(Transport, Mail):
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return await self.inbox.recv(src, tag, timeout_s)
+
+    def averaging(
+        self, tag: Tag, deadline_s: float, notify: Notify
+    ) -> AbstractContextManager[None]:
+        """See `Mailbox.averaging`."""
+        return self.inbox.averaging(tag, deadline_s, notify)
 
     def weight(self, message: Outgoing) -> int:
         """Return the bytes of a message: nothing stands for anything larger."""

@@ -29,7 +29,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 HEADER_BYTES_MAX = 4096
 CHUNK_BYTES_MAX = 1 << 20
 CONTROL_BYTES_MAX = 1 << 16  # larger control messages go with the payload

@@ -35,7 +35,6 @@ from gossamer.training.memory import free_host_bytes
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
 UNSAVED_AT_MOST_S = 600.0  # long enough to make room on a disk
-PROGRESS_BYTES = 1 << 16  # that move are progress, in a transfer that takes longer than a lease
 
 
 class WorkerProcess(Process, Worker):
@@ -181,12 +180,14 @@ class WorkerProcess(Process, Worker):
             if self._saves_and_ends and progress.repeats and not self._client.connected:
                 self.stop()  # a peer has ended first, and only the coordinator could leave it out
                 raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
-            moved = self._transport.counters.bytes_sent + self._transport.counters.bytes_received
+            counters, busy = self._transport.counters, progress.busy_with()
+            if busy is None:  # such work has a time limit of its own
+                progress.count_bytes(counters.bytes_sent + counters.bytes_received)
             standing = Standing(
                 round_started=progress.round_started,
                 rounds_completed=progress.rounds_completed,
-                progress=progress.counter + moved // PROGRESS_BYTES,
-                busy=progress.busy_with(),
+                progress=progress.counter,
+                busy=busy,
                 starting=progress.starting,
                 **progress.of_waiting(),
                 unreached=self._transport.unreached,

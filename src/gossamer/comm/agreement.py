@@ -17,11 +17,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossamer.comm.coding import AS_IS
 from gossamer.comm.context import Context, Round
 from gossamer.comm.ledger import BALLOT
 from gossamer.errors import (
     CollectiveFailed,
     LinkFailed,
+    PayloadCorrupt,
     PeerLost,
     ResultsDiffer,
     ResultVetoed,
@@ -71,6 +73,27 @@ def ballot_of(
     if flag is not None:
         digests.append(_RAISED if flag.is_set else 0)
     return torch.tensor(digests, dtype=BALLOT)
+
+
+class Vote:
+    """A ballot as it is sent. After the first attempt it ends with the number of its attempt.
+
+    Otherwise a worker that mislabels its attempts would look like one on a lossy link.
+    """
+
+    def __init__(self, ballot: Tensor, attempt: int) -> None:
+        self._length, self._stamp = len(ballot), [attempt] if attempt else []
+        self.payload = torch.tensor(ballot.tolist() + self._stamp, dtype=BALLOT)
+        self._form = AS_IS.of(self.payload)
+
+    def read(self, payload: Tensor) -> Tensor:
+        """Return a peer's ballot; raise `PayloadCorrupt` unless it is one of this attempt."""
+        payload = self._form.read(payload)
+        if not self._stamp:
+            return payload
+        if payload[self._length :].tolist() != self._stamp:
+            raise PayloadCorrupt("a vote of another attempt")
+        return payload[: self._length]
 
 
 def agrees(vote: Tensor, own: Tensor, flag: Flag | None) -> bool:
@@ -146,6 +169,7 @@ class Disputes:
         may_be_ahead: peers that are believed if they send messages of a later round. Such a peer
             has had this worker's vote for a result, and has not voted against that result itself.
         gone: a peer that was reported as gone in the last attempt; None if there was none.
+        malformed: peers whose vote in the last attempt was invalid; the next vote names them.
     """
 
     def __init__(self) -> None:
@@ -153,6 +177,7 @@ class Disputes:
         self._counts: Counter[tuple[int, type, tuple[int, ...]]] = Counter()
         self.may_be_ahead: set[int] = set()  # membership tests only
         self.gone: int | None = None
+        self.malformed: set[int] = set()  # membership tests only
 
     async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
         """Take note of a failed attempt with the members of `round_`.

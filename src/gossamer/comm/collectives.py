@@ -30,6 +30,7 @@ from torch import Tensor
 from gossamer.comm.agreement import (
     Disputes,
     Flag,
+    Vote,
     agrees,
     ballot_of,
     check_votes,
@@ -164,13 +165,14 @@ async def all_reduce_mean(
     missed, disputes = _Missed(), disputes or Disputes()
     pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
     attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
-    await attempt.exchange()
-    intact, checksums = attempt.is_intact, attempt.checksums
-    invalid = [worker in missed.invalid for worker in members]
-    ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
-    ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
-    votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
-    disputes.gone = missed.gone
+    with ctx.averaging(tag, members):
+        await attempt.exchange()
+        intact, checksums = attempt.is_intact, attempt.checksums
+        invalid = [worker in missed.invalid or worker in disputes.malformed for worker in members]
+        ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
+        ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
+        votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
+    disputes.gone, disputes.malformed = missed.gone, {w for w in missed.invalid if votes[w] is None}
     if intact:
         malformed = missed.invalid  # all that came before the votes was valid
         against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
@@ -276,9 +278,10 @@ async def _vote(
     heard. Otherwise a peer that seems to have gone on is at fault.
     """
     peers = [w for w in workers if w != ctx.worker]
+    vote = Vote(ballot, tag.attempt)
     for peer in peers:
-        ctx.send(peer, tag, ballot, CONTROL)
-    form = dict.fromkeys(peers, AS_IS.of(ballot))
+        ctx.send(peer, tag, vote.payload, CONTROL)
+    form = dict.fromkeys(peers, vote)
     heard = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
     heard[ctx.worker] = ballot
     if missed.gone_on is not None and 2 * len(heard) < len(workers):
@@ -323,19 +326,20 @@ async def average_survivors(
     vector = await ctx.compute(coding.of, values)
     pipeline = Pipeline(ctx, round_.tag(kind), workers, vector, traffic)
     own = [] if out is None else list(out.tensor_split(len(pipeline)))
-    async with ctx.task_group() as tasks:
-        for index in range(len(pipeline)):
-            flight = await pipeline.advance(index, workers)
-            contributions, survivors = await _agree(ctx, flight, workers)
-            fallen = [worker for worker in workers if worker not in survivors]
-            for later in pipeline.flights[index + 1 :]:
-                later.give_up(workers if len(survivors) == 1 else fallen)
-            workers = survivors
-            if len(workers) == 1:
-                break
-            if own:
-                flight = await ctx.compute(flight.onto, own.pop(0))
-            tasks.start(_finish(ctx, flight, workers, contributions, traffic))
+    with ctx.averaging(round_.tag(kind), workers):
+        async with ctx.task_group() as tasks:
+            for index in range(len(pipeline)):
+                flight = await pipeline.advance(index, workers)
+                contributions, survivors = await _agree(ctx, flight, workers)
+                fallen = [worker for worker in workers if worker not in survivors]
+                for later in pipeline.flights[index + 1 :]:
+                    later.give_up(workers if len(survivors) == 1 else fallen)
+                workers = survivors
+                if len(workers) == 1:
+                    break
+                if own:
+                    flight = await ctx.compute(flight.onto, own.pop(0))
+                tasks.start(_finish(ctx, flight, workers, contributions, traffic))
     pipeline.note_equals()
     for segment, left in zip(own[::-1], pipeline.segments[::-1], strict=False):
         await ctx.compute(segment.copy_, left.values)  # left out: they keep their own
@@ -400,7 +404,7 @@ async def _receive_all(
     ctx: Context,
     tag: Tag,
     peers: Sequence[int],
-    chunks: Mapping[int, Written],
+    chunks: Mapping[int, Written | Vote],
     transfers: Mapping[int, Transfer] | None = None,
     *,
     missed: _Missed | None = None,

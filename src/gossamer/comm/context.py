@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, ParamSpec, Protocol, TypeVar
 
@@ -229,6 +230,13 @@ class Context(Outlet, Protocol):
 
         Raises `LinkFailed`, `PayloadCorrupt`, `PeerLost`, `TimedOut`, or `OutOfSync` where the
         sender has gone on to a later round or step and will never send it.
+        """
+
+    def averaging(self, tag: Tag, group: Sequence[int]) -> AbstractContextManager[None]:
+        """Return a block in which an average does not time out while its payload still moves.
+
+        A member that is receiving over a slow link cannot send its next message yet. It tells the
+        others, and their waits for this kind, round and step last for another deadline.
         """
 
     def blame(self, error: WorkerFaulty) -> None:

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.tags import Tag
+from gossamer.comm.tags import NOTICE, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag
+Notify = Callable[[int, list[int]], None]  # the number of a look, and the senders that are heard
+LOOKS = 4  # in a deadline, at the transfers of an average
 
 
 @dataclass(eq=False, slots=True)
@@ -39,6 +42,25 @@ class Parcel:
         """Return whether more of it is to come."""
         return self.state == "coming"
 
+    @property
+    def bytes_so_far(self) -> int:
+        """Return how many of its bytes are here, while it is coming."""
+        return 0
+
+
+@dataclass(slots=True)
+class _Average:
+    """An average that this worker takes part in."""
+
+    deadline_s: float
+    until_s: float = -math.inf  # none of its waits times out before
+    bytes_so_far: int = 0  # at the last look
+    timer: asyncio.TimerHandle | None = None
+
+    def renew(self) -> None:
+        """Let its deadline count from now."""
+        self.until_s = asyncio.get_running_loop().time() + self.deadline_s
+
 
 P = TypeVar("P", bound=Parcel)
 
@@ -51,12 +73,14 @@ class Mailbox(Generic[P]):
         self._parcels: dict[Key, P] = {}
         self._waiting: dict[Key, asyncio.Future[P]] = {}
         self._waits_since: dict[Key, float] = {}
+        self._timers: dict[Key, asyncio.TimerHandle] = {}
         self._closed: set[Key] = set()  # given up; membership tests only
         self._lost: set[int] = set()  # workers known to be gone; membership tests only
         self._finished: set[int] = set()  # workers that send nothing new; membership tests only
         # By sender and kind: round, step and epoch of the newest that has arrived.
         self._newest: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._round_index = 0
+        self._averages: dict[tuple[object, ...], _Average] = {}  # by kind, round and step
 
     # -------------------------------------------------------------------------- for the transport
 
@@ -74,7 +98,9 @@ class Mailbox(Generic[P]):
 
     def arrive(self, parcel: P) -> None:
         """Hand a parcel over that is complete."""
-        parcel.state = "arrived"
+        parcel.state, tag = "arrived", parcel.key[1]
+        if tag.phase == NOTICE and (average := self._averages.get(tag[:3])) is not None:
+            average.renew()
         self._hand_over(parcel)
         self._note_newest(parcel)
 
@@ -120,8 +146,7 @@ class Mailbox(Generic[P]):
         for a round before it begins the next.
         """
         src, tag = key
-        parcel = self._parcels.get(key)
-        if parcel is not None and parcel.is_coming:
+        if self._is_coming(key):
             return None
         newest, place = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
         if newest[:2] > place or src in self._finished:
@@ -184,9 +209,8 @@ class Mailbox(Generic[P]):
         waiter: asyncio.Future[P] = loop.create_future()
         self._waiting[key], self._waits_since[key] = waiter, loop.time()
         self._is_awaited(key)
-        timer = None
         if timeout_s < math.inf:
-            timer = loop.call_later(timeout_s, self._expire, key, waiter, timeout_s)
+            self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
         try:
             return await waiter
         except asyncio.CancelledError:
@@ -195,17 +219,51 @@ class Mailbox(Generic[P]):
                 parcel.state = "arrived" if parcel.error is None else "failed"
             raise
         finally:
-            if timer is not None:
+            if (timer := self._timers.pop(key, None)) is not None:
                 timer.cancel()
             del self._waits_since[key]
             if self._waiting.get(key) is waiter:
                 del self._waiting[key]
 
-    def _expire(self, key: Key, waiter: asyncio.Future[P], timeout_s: float) -> None:
+    def _expire(self, key: Key, timeout_s: float, renewed_s: float = -math.inf) -> None:
         """Give up what has not begun to come; the rest moves, or fails by itself."""
-        parcel = self._parcels.get(key)
-        if not waiter.done() and not (parcel is not None and parcel.is_coming):
+        if key not in self._waiting or self._waiting[key].done() or self._is_coming(key):
+            return
+        loop, average = asyncio.get_running_loop(), self._averages.get(key[1][:3])
+        until_s = -math.inf if average is None else average.until_s
+        if until_s > max(loop.time(), renewed_s):  # a timer may be early by rounding
+            self._timers[key] = loop.call_at(until_s, self._expire, key, timeout_s, until_s)
+        else:
             self._give_up(key, TimedOut(f"nothing from worker {key[0]} within {timeout_s:g} s"))
+
+    def _is_coming(self, key: Key) -> bool:
+        parcel = self._parcels.get(key)
+        return parcel is not None and parcel.is_coming
+
+    @contextmanager
+    def averaging(self, tag: Tag, deadline_s: float, notify: Notify) -> Iterator[None]:
+        """See `Context.averaging`; `notify` sends a notice to the other members."""
+        loop, name, average = asyncio.get_running_loop(), tag[:3], _Average(deadline_s)
+
+        def look(number: int) -> None:
+            average.timer = loop.call_later(deadline_s / LOOKS, look, number + 1)
+            senders = {k[0] for k in self._waiting if k[1][:3] == name and self._is_coming(k)}
+            # All their parcels, as the awaited one may have to wait for its turn.
+            coming = [p for k, p in self._parcels.items() if k[0] in senders and p.is_coming]
+            before, average.bytes_so_far = average.bytes_so_far, sum(p.bytes_so_far for p in coming)
+            if average.bytes_so_far not in (0, before):
+                average.renew()
+                notify(number, sorted(senders))
+
+        self._averages[name] = average
+        if deadline_s < math.inf:
+            average.timer = loop.call_later(deadline_s / LOOKS, look, 1)
+        try:
+            yield
+        finally:
+            self._averages.pop(name, None)
+            if average.timer is not None:
+                average.timer.cancel()
 
     def begin_round(self, round_index: int) -> None:
         """See `Transport.begin_round`."""

@@ -14,8 +14,8 @@ import asyncio
 import copy
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
@@ -27,8 +27,10 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.tags import Members, Tag
+from gossamer.comm.mailbox import LOOKS, Notify
+from gossamer.comm.tags import NOTICE, Members, Tag
 from gossamer.comm.tasks import TaskGroup
+from gossamer.comm.traffic import CONTROL
 from gossamer.comm.transport import Transport
 from gossamer.errors import (
     CommError,
@@ -39,10 +41,10 @@ from gossamer.errors import (
     TimedOut,
     WorkerFaulty,
 )
-from gossamer.members.activity import Activity
 from gossamer.members.course import Course
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import PEERS_SHOWN, Blame
+from gossamer.members.progress import Progress
 from gossamer.seeding import torch_stream
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.replica import Replica
@@ -53,43 +55,16 @@ R = TypeVar("R")
 Beside = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
-@dataclass
-class Progress(Activity):
-    """Counts of a worker's work so far, and its present activity."""
-
-    train_ns: int = 0
-    samples: int = 0
-    failed_transfers: int = 0
-    records: dict[str, list[float]] = field(default_factory=dict)  # name: [count, sum]
-    rounds_completed: int = 0
-    round_started: int = -1
-    loss: float | None = None  # mean training loss of the newest round; None where not finite
-    counter: int = 0  # steps trained, messages received, boundaries passed
-    repeats: bool = False  # an average of this round that has failed before
-
-    def __post_init__(self) -> None:
-        super().__init__()
-        self.in_vain_s: dict[int, float] = {}  # by peer: timeouts since its last message
-        self.blame: Blame | None = None  # in this round
-
-    def of_waiting(self) -> dict[str, Any]:
-        """Return the fields of a report that describe the waits for peers."""
-        return {
-            "waiting": self.is_waiting, "repeats": self.repeats, "blame": self.blame,
-            "in_vain_s": tuple(self.in_vain_s.items())[:PEERS_SHOWN], "trains": self.trainings > 0,
-        }  # fmt: skip
-
-    @property
-    def is_waiting(self) -> bool:
-        """Return whether the worker does nothing but wait for peers, each time up to a deadline."""
-        return self.waits > 0 and self.trainings == 0
-
-
 class Carrier(Transport, Mail, Protocol):
     """A carrier of messages and letters that knows their weight on the wire."""
 
     def weight(self, message: Outgoing) -> int:
         """Return the bytes that a message or letter is charged with."""
+
+    def averaging(
+        self, tag: Tag, deadline_s: float, notify: Notify
+    ) -> AbstractContextManager[None]:
+        """See `gossamer.comm.mailbox.Mailbox.averaging`."""
 
 
 class Trainer(Protocol):
@@ -310,6 +285,7 @@ class WorkerContext(Outlet, Mail):
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
     ) -> Tensor:
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
+        awaited = src, tag.phase
         if tag.attempt > 0 and not progress.repeats:
             progress.repeats = True
             self._report()  # the time of a broken link counts from its first report
@@ -321,19 +297,36 @@ class WorkerContext(Outlet, Mail):
                 )
             except CommError as error:
                 progress.failed_transfers += 1
-                if isinstance(error, TimedOut) and progress.repeats and wait_s < math.inf:
-                    progress.in_vain_s[src] = progress.in_vain_s.get(src, 0.0) + wait_s
+                if isinstance(error, TimedOut) and progress.repeats:
+                    progress.in_vain_s[awaited] = progress.in_vain_s.get(awaited, 0.0) + wait_s
+                elif isinstance(error, TimedOut):  # the method goes on without that message
+                    progress.counter += 1
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
                 raise
             progress.counter += 1
-            progress.in_vain_s.pop(src, None)
+            progress.in_vain_s.pop(awaited, None)
             payload = to_device(payload, self.replica.parameters.device)
         try:
             return payload if read is None else await self.compute(read, payload)
         except PayloadCorrupt as error:
             self._note_invalid(src, error)
             raise PayloadInvalid(str(error)) from None
+
+    def averaging(self, tag: Tag, group: Sequence[int]) -> AbstractContextManager[None]:
+        def notify(look: int, senders: list[int]) -> None:
+            notice, empty = tag._replace(phase=NOTICE, part=look), torch.empty(0)
+            for peer in group:
+                if peer != self.worker and self._members().takes_part(peer, tag.round_index):
+                    self._carrier.dispatch(Outgoing(peer, notice, empty, CONTROL))
+            if look > LOOKS:
+                self.warn_once(
+                    "slow average",
+                    f"an average takes longer than the deadline of {self.deadline:g} s: worker "
+                    f"{self.worker} is still receiving from worker {senders[0]}, and all wait",
+                )
+
+        return self._carrier.averaging(tag, self.deadline, notify)
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
         self.record("invalid_messages", 1.0)

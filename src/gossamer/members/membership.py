@@ -380,12 +380,9 @@ class Membership:
                     self._events.append(("busy", {"worker": seat.worker, **about}))
 
     def _pace_of(self, seat: Seat) -> int:
-        """Return the newest round that has begun where this worker takes part or joins.
-
-        Beside syncers rounds are each worker's own: a joiner's are those of its donor.
-        """
+        """Return the newest round that has begun; for a joiner, that its donor has begun."""
         entry = seat.entry if seat.phase == "joining" else None
-        if entry is None or entry.donor is None or not self.plan.num_syncers:
+        if entry is None or entry.donor is None:
             return self.log.newest_started
         return self.seats[entry.donor].round_started
 

@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
-from gossamer.members.context import Progress
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import Entry, LeaveCause, Role, View
 from gossamer.members.peers import ParticipantTransport, Peers
+from gossamer.members.progress import Progress
 from gossamer.members.standstill import check_sound
 
 

@@ -173,8 +173,8 @@ def overdue(seat: Seat, now_s: float, plan: Plan, newest_started: int) -> str | 
     """Return why a worker's lease has run out; None if it has not.
 
     Args:
-        newest_started: the newest round that a worker has started. A joiner's lease begins with the
-            joiner's first round, as its donor may be in the middle of a long one before.
+        newest_started: the newest round that a worker, or a joiner's donor, has started. A joiner's
+            lease begins with its first round, as the donor may be in a long one before.
     """
     if not seat.alive:
         return None

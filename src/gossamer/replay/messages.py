@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.mailbox import Notify
 from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import TimedOut
@@ -112,6 +114,11 @@ class StoreCarrier(Transport, Mail):
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return self._store.take(self._sender, src, tag)
+
+    def averaging(
+        self, tag: Tag, deadline_s: float, notify: Notify
+    ) -> AbstractContextManager[None]:
+        return nullcontext()  # the tape knows which waits timed out
 
     def begin_round(self, round_index: int) -> None:
         self._store.begin_round(self._sender, round_index)

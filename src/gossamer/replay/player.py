@@ -16,10 +16,11 @@ from gossamer.comm.donation import Donation, accept, donate, pack
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
-from gossamer.members.context import Progress, WorkerContext
+from gossamer.members.context import WorkerContext
 from gossamer.members.donor import join_tag
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import Entry
+from gossamer.members.progress import Progress
 from gossamer.replay.course import TapedCourse
 from gossamer.replay.messages import MessageStore, PartId, StoreCarrier
 from gossamer.replay.tapes import Reader, TapedPart

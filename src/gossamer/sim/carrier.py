@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Mailbox
-from gossamer.comm.tags import Tag
+from gossamer.comm.mailbox import Mailbox, Notify
+from gossamer.comm.tags import NOTICE, Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
 from gossamer.sim.letters import SimLetters
@@ -60,7 +61,8 @@ class SimCarrier(Transport, Mail):
 
     def dispatch(self, message: Outgoing) -> SimMessage:
         num_bytes = self.weight(message)
-        if message.tag.kind != "join":  # a donor's background work, in no order with its own
+        # A donor's transfers and notices are background work, in no order with the method's.
+        if message.tag.kind != "join" and message.tag.phase != NOTICE:
             self._note(self._place, "send", message.dst, message.tag, num_bytes)
         return self._post.send(self._place, message, num_bytes)
 
@@ -76,6 +78,11 @@ class SimCarrier(Transport, Mail):
         if tag.kind != "join":
             self._note(self._place, "recv", src, tag, "")
         return payload
+
+    def averaging(
+        self, tag: Tag, deadline_s: float, notify: Notify
+    ) -> AbstractContextManager[None]:
+        return self._box.averaging(tag, deadline_s, notify)
 
     def begin_round(self, round_index: int) -> None:
         self._round_index = round_index

@@ -64,6 +64,11 @@ class Flow:
         """Sorts flows by what they are, not by when they were listed."""
         return (self.src, self.dst, self.started_ns, self.tag, self.num_bytes)
 
+    def bytes_moved(self, now_ns: int) -> int:
+        """Return how many bytes are through; 0 unless the flow is on its links."""
+        left = max(0, self.remaining - self.rate * (now_ns - self.updated_ns))
+        return self.num_bytes - left // WORK_PER_BYTE if self.state is FlowState.ACTIVE else 0
+
     def snapshot(self) -> dict[str, int | str]:
         """Return the state that `SimNetwork.restore` needs beside the constructor's arguments."""
         state: dict[str, int | str] = {name: getattr(self, name) for name in _SAVED_INTS}

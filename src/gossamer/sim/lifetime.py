@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.members.context import Progress
+from gossamer.members.progress import Progress
 
 
 @dataclass

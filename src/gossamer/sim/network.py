@@ -224,6 +224,7 @@ class SimNetwork:
         self._plan_requested = False
         self._links_change_ns: int | None = -1  # until when `_link_up` holds; None: for ever
         self._link_up: dict[tuple[int, int], bool] = {}
+        self._through = [0] * num_workers  # by place: bytes moved by flows that have ended
         self.bytes_delivered = 0
         """Bytes of all flows that arrived undamaged."""
 
@@ -246,6 +247,11 @@ class SimNetwork:
         now_ns, up = self._loop.time_ns(), self._faults.link_up
         return up(first, second, now_ns) and up(second, first, now_ns)
 
+    def bytes_moved(self, place: int) -> int:
+        """Return the bytes that have moved to or from a place."""
+        now_ns, own = self._loop.time_ns(), (f for f in self._active if place in (f.src, f.dst))
+        return self._through[place] + sum(flow.bytes_moved(now_ns) for flow in own)
+
     def active_flows(self) -> list[Flow]:
         """Flows whose `on_done` is still to come, in an order of their content."""
         through = (flow for flows in self._arrivals.values() for flow in flows)
@@ -267,7 +273,7 @@ class SimNetwork:
     def cancel(self, flow: Flow) -> None:
         """Cancel a flow without calling `on_done`; no effect once it is done."""
         if flow.state is FlowState.ACTIVE:
-            del self._active[flow]
+            self._leave(flow)
             self._request_plan()
         flow.state = FlowState.DONE
 
@@ -291,6 +297,12 @@ class SimNetwork:
     def _join(self, flow: Flow) -> None:
         flow.links = self._links_of(flow.src, flow.dst)
         self._active[flow] = None
+
+    def _leave(self, flow: Flow) -> None:
+        del self._active[flow]
+        moved = flow.bytes_moved(self._loop.time_ns())
+        self._through[flow.src] += moved
+        self._through[flow.dst] += moved
 
     def _links_of(self, src: int, dst: int) -> tuple[int, ...]:
         if (src, dst) in self._beside:
@@ -394,7 +406,7 @@ class SimNetwork:
 
     def _end(self, flow: Flow, error: CommError | None) -> None:
         """The flow leaves the links; its fate is known to the receiver after the latency."""
-        del self._active[flow]
+        self._leave(flow)
         now_ns = self._loop.time_ns()
         flow.error = self._draw_error(flow) if error is None and self._is_lossy else error
         flow.remaining, flow.rate, flow.updated_ns = 0, 0, now_ns

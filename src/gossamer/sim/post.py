@@ -63,6 +63,10 @@ class SimMessage(Parcel):
     flow: Flow
     ack: asyncio.Future[None] | None = None
 
+    @property
+    def bytes_so_far(self) -> int:
+        return self.flow.bytes_moved(self.post.loop.time_ns())
+
     async def delivered(self) -> None:
         if self.error is not None:
             raise self.error

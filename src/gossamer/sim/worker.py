@@ -62,7 +62,6 @@ class SimWorker(Worker):
         self._disk = run.disks[place]
         self._state = state
         self._skips_boundary = state is not None
-        self._looks = 0  # at which it was training
         self.progress = run.stats[place]
         self.progress.round_started, self.progress.rounds_completed = -1, 0
         self.progress.forget_round()
@@ -101,13 +100,14 @@ class SimWorker(Worker):
     def report(self) -> Report:
         """Return a report of this moment."""
         progress, unreached = self.progress, self._transport.unreached
-        self._looks += self._trains
+        progress.counter += self._trains
+        progress.count_bytes(self._run.network.bytes_moved(self.place))
         for warning in self._newly_cut_off(unreached):
             self._run.emit("warning", {"message": warning})
         return Report(
             **self.identity(),
             **self.position(),
-            progress=progress.counter + self._looks,
+            progress=progress.counter,
             **progress.of_waiting(),
             unreached=unreached,
         )

@@ -1,0 +1,56 @@
+"""The counts by which a process shows the coordinator that it gets on."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossamer.members.activity import Activity
+from gossamer.members.messages import PEERS_SHOWN, Blame
+
+PROGRESS_BYTES = 1 << 16  # votes and notices stay below this, as they are sent in a standstill too
+
+
+@dataclass
+class Progress(Activity):
+    """Counts of a worker's work so far, and its present activity."""
+
+    train_ns: int = 0
+    samples: int = 0
+    failed_transfers: int = 0
+    records: dict[str, list[float]] = field(default_factory=dict)  # name: [count, sum]
+    rounds_completed: int = 0
+    round_started: int = -1
+    loss: float | None = None  # mean training loss of the newest round; None where not finite
+    counter: int = 0  # steps trained, messages received, boundaries passed
+    repeats: bool = False  # an average of this round that has failed before
+
+    def __post_init__(self) -> None:
+        super().__init__()
+        # By peer and phase: timeouts since its last message of that phase.
+        self.in_vain_s: dict[tuple[int, int], float] = {}
+        self.blame: Blame | None = None  # in this round
+        self._moved = 0
+
+    def count_bytes(self, total: int) -> None:
+        """Count bytes that have moved as progress, as a transfer may take longer than a lease.
+
+        They do not count during training: a worker whose training hangs goes on receiving.
+        """
+        before, self._moved = self._moved, total // PROGRESS_BYTES
+        self.counter += self._moved > before and not self.trainings
+
+    def of_waiting(self) -> dict[str, Any]:
+        """Return the fields of a report that describe the waits for peers."""
+        in_vain_s: dict[int, float] = {}
+        for (peer, _), seconds in self.in_vain_s.items():
+            in_vain_s[peer] = in_vain_s.get(peer, 0.0) + seconds
+        return {
+            "waiting": self.is_waiting, "repeats": self.repeats, "blame": self.blame,
+            "in_vain_s": tuple(in_vain_s.items())[:PEERS_SHOWN], "trains": self.trainings > 0,
+        }  # fmt: skip
+
+    @property
+    def is_waiting(self) -> bool:
+        """Return whether the worker does nothing but wait for peers, each time up to a deadline."""
+        return self.waits > 0 and self.trainings == 0
