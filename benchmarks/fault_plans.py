@@ -4,6 +4,7 @@
     python benchmarks/fault_plans.py --seeds 17-17        # the same run again, with its plan
     python benchmarks/fault_plans.py --seeds 0-999 --defect hung-workers-join-again
     python benchmarks/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
+    python benchmarks/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
 
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
@@ -23,7 +24,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer
+from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
 
 
@@ -40,6 +41,7 @@ def main() -> None:
     parser.add_argument("--seeds", default="0-999", help="first and last seed: A-B")
     parser.add_argument("--defect", choices=sorted(DEFECTS), help="an old defect to put back")
     parser.add_argument("--faulty", action="store_true", help="add a faulty worker to each plan")
+    parser.add_argument("--slow", action="store_true", help="with a large model on slow links")
     parser.add_argument("--out", type=Path, help="JSON-lines file that failures are appended to")
     given = parser.parse_args()
     torch.set_num_threads(1)
@@ -50,6 +52,7 @@ def main() -> None:
         for seed in range(int(first), int(last or first) + 1):
             case = random_fault_case(seed)
             case = with_faulty_peer(case) if given.faulty else case
+            case = with_slow_links(case) if given.slow else case
             if first == last:
                 print(case, flush=True)
             end, wrong = failure_of(case)
@@ -58,6 +61,7 @@ def main() -> None:
                 again = f"python benchmarks/fault_plans.py --seeds {seed}-{seed}"
                 again += f" --defect {given.defect}" if given.defect else ""
                 again += " --faulty" if given.faulty else ""
+                again += " --slow" if given.slow else ""
                 print(f"{wrong}\n    {again}", flush=True)
                 if given.out:
                     with given.out.open("a", encoding="utf-8") as file:

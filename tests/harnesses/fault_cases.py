@@ -28,7 +28,8 @@ from gossamer.sim.faults import (
     SlowPhase,
     StuckTraining,
 )
-from gossamer.sim.network import Network
+from gossamer.sim.listener import NullListener
+from gossamer.sim.network import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import Quadratic
 from gossamer.training.settings import Training
@@ -40,6 +41,7 @@ DEADLINES_PER_FAULT = 4
 """What a fault may cost at most, in deadlines, while somebody can go on: up to two until the worker
 to leave out is known, and one in each of the two rounds that were planned with it."""
 FAULTY_DEADLINES = 6  # until the coordinator knows that a worker is mislabelling, and not slow
+LARGE = 4_000_000  # parameters that a case with slow links is charged with
 MIX_DEADLINES = 3  # that a round of gossip may wait for a peer: contribution, report, second mix
 
 METHODS: tuple[Method, ...] = (
@@ -76,6 +78,13 @@ class FaultyPeer(NamedTuple):
     last: float
 
 
+class SlowLinks(NamedTuple):
+    """A model of 16 MB, which takes `transfer_s` on the slowest of `links` (see `Network`)."""
+
+    transfer_s: float
+    links: dict[str, Any]
+
+
 @dataclass(frozen=True)
 class FaultCase:
     """One run: a method, a simulated world and its faults."""
@@ -89,6 +98,7 @@ class FaultCase:
     faults: Faults
     spans_s: tuple[float, ...] = field(repr=False)  # of all faults but slow phases
     faulty: FaultyPeer | None = None
+    slow: SlowLinks | None = None
 
     @property
     def longest_s(self) -> float:
@@ -110,6 +120,8 @@ class FaultCase:
         if self.faulty is not None:  # it is left out twice, or waited for in each mix
             costs_s += [2 * FAULTY_DEADLINES * self.deadline_s] if self._reduces_all else []
             round_s += 0.0 if self._reduces_all else MIX_DEADLINES * self.deadline_s
+        if self.slow is not None:  # two averages in a round; a fault repeats one, and a state comes
+            slow_s += 4 * (self.rounds + 3 * len(self.spans_s)) * self.slow.transfer_s
         return self.rounds * round_s + slow_s + alone_s + sum(costs_s)
 
     def run(self, task: Steps) -> SimulationResult:
@@ -119,6 +131,8 @@ class FaultCase:
             return self._simulate(task)
 
     def _simulate(self, task: Steps) -> SimulationResult:
+        links = {} if self.slow is None else self.slow.links
+        size: dict[str, Any] = {"parameters": LARGE, "payload_dtype": "fp32"} if links else {}
         return simulate(
             method=self.method,
             task=task,
@@ -126,8 +140,9 @@ class FaultCase:
             rounds=self.rounds,
             seed=self.seed,
             training=Training(learning_rate=0.1, clip_norm=0),
-            network=Network(latency=self.latency_s, deadline=self.deadline_s),
-            timing=Timing(step_time=STEP_S),
+            network=Network(latency=self.latency_s, deadline=self.deadline_s, **links),
+            timing=Timing(step_time=STEP_S, **size),
+            listener=NullListener(),
             faults=self.faults,
             measure=Measure(every=0),
             checkpoint_every=1 if self.faults.has_crashes else None,
@@ -238,6 +253,20 @@ def with_faulty_peer(case: FaultCase) -> FaultCase:
     worker, first = draw.randint(0, case.workers - 1), draw.randint(0, case.rounds - 1)
     peer = FaultyPeer(worker, draw.choice(list(FAULTS)), first, draw.choice([first, math.inf]))
     return replace(case, faulty=peer)
+
+
+def with_slow_links(case: FaultCase) -> FaultCase:
+    """Return a case whose transfers take up to several deadlines, on equal or unequal links."""
+    draw = Draw("slow links", case.seed)
+    transfer_s = case.deadline_s * draw.choice([0.1, 1.0, 3.0, 10.0])
+    rate = 4 * LARGE / transfer_s
+    slowest = draw.choice([
+        {"bandwidth": rate},
+        {"workers": [WorkerLink(worker=0, upload=rate)]},
+        {"workers": [WorkerLink(worker=1, download=rate)]},
+        {"pairs": [PairLink(source=0, destination=1, bandwidth=rate)]},
+    ])  # fmt: skip
+    return replace(case, slow=SlowLinks(transfer_s, {"bandwidth": 5 * rate, **slowest}))
 
 
 class _Hit(NamedTuple):

@@ -11,7 +11,7 @@ import pytest
 
 from gossamer.errors import InvariantViolated
 from gossamer.methods import DiLoCo
-from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer
+from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
 
 PLANS, AT_ONCE = 200, 20
@@ -36,6 +36,11 @@ def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan()
 def test_the_rules_hold_with_a_faulty_worker_too() -> None:
     for seed in range(AT_ONCE):
         with_faulty_peer(random_fault_case(seed)).verify()
+
+
+def test_the_rules_hold_with_a_large_model_on_slow_links_too() -> None:
+    for seed in range(AT_ONCE):
+        with_slow_links(random_fault_case(seed)).verify()
 
 
 @pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 4184, 4512, 6409, 6639])

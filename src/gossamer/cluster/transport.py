@@ -33,7 +33,7 @@ from gossamer.cluster.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.wire import ID_BYTES, NO_LIFE, Header
 from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Notify
+from gossamer.comm.mailbox import Average
 from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
@@ -217,11 +217,9 @@ class GrpcTransport(Transport, Mail):
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return await self.inbox.recv(src, tag, timeout_s)
 
-    def averaging(
-        self, tag: Tag, deadline_s: float, notify: Notify
-    ) -> AbstractContextManager[None]:
+    def averaging(self, average: Average) -> AbstractContextManager[None]:
         """See `Mailbox.averaging`."""
-        return self.inbox.averaging(tag, deadline_s, notify)
+        return self.inbox.averaging(average)
 
     def weight(self, message: Outgoing) -> int:
         """Return the bytes of a message: nothing stands for anything larger."""

@@ -19,7 +19,6 @@ from gossamer.comm.tags import NOTICE, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag
-Notify = Callable[[int, list[int]], None]  # the number of a look, and the senders that are heard
 LOOKS = 4  # in a deadline, at the transfers of an average
 
 
@@ -49,17 +48,27 @@ class Parcel:
 
 
 @dataclass(slots=True)
-class _Average:
-    """An average that this worker takes part in."""
+class Average:
+    """An average that this worker takes part in; see `Context.averaging`.
 
+    Args:
+        notify: sends a notice to the other members; takes the number of the look and the senders
+            whose payload is arriving.
+        renewed: called whenever the deadline begins again.
+    """
+
+    tag: Tag
     deadline_s: float
+    notify: Callable[[int, list[int]], None]
+    renewed: Callable[[], None]
     until_s: float = -math.inf  # none of its waits times out before
     bytes_so_far: int = 0  # at the last look
-    timer: asyncio.TimerHandle | None = None
+    timer: asyncio.TimerHandle | None = None  # of the next look
 
     def renew(self) -> None:
         """Let its deadline count from now."""
         self.until_s = asyncio.get_running_loop().time() + self.deadline_s
+        self.renewed()
 
 
 P = TypeVar("P", bound=Parcel)
@@ -80,7 +89,7 @@ class Mailbox(Generic[P]):
         # By sender and kind: round, step and epoch of the newest that has arrived.
         self._newest: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._round_index = 0
-        self._averages: dict[tuple[object, ...], _Average] = {}  # by kind, round and step
+        self._averages: dict[tuple[object, ...], Average] = {}  # by kind, round and step
 
     # -------------------------------------------------------------------------- for the transport
 
@@ -241,29 +250,31 @@ class Mailbox(Generic[P]):
         return parcel is not None and parcel.is_coming
 
     @contextmanager
-    def averaging(self, tag: Tag, deadline_s: float, notify: Notify) -> Iterator[None]:
-        """See `Context.averaging`; `notify` sends a notice to the other members."""
-        loop, name, average = asyncio.get_running_loop(), tag[:3], _Average(deadline_s)
-
-        def look(number: int) -> None:
-            average.timer = loop.call_later(deadline_s / LOOKS, look, number + 1)
-            senders = {k[0] for k in self._waiting if k[1][:3] == name and self._is_coming(k)}
-            # All their parcels, as the awaited one may have to wait for its turn.
-            coming = [p for k, p in self._parcels.items() if k[0] in senders and p.is_coming]
-            before, average.bytes_so_far = average.bytes_so_far, sum(p.bytes_so_far for p in coming)
-            if average.bytes_so_far not in (0, before):
-                average.renew()
-                notify(number, sorted(senders))
-
-        self._averages[name] = average
-        if deadline_s < math.inf:
-            average.timer = loop.call_later(deadline_s / LOOKS, look, 1)
+    def averaging(self, average: Average) -> Iterator[None]:
+        """See `Context.averaging`."""
+        self._averages[average.tag[:3]] = average
+        self._look(average, 0)
         try:
             yield
         finally:
-            self._averages.pop(name, None)
+            self._averages.pop(average.tag[:3], None)
             if average.timer is not None:
                 average.timer.cancel()
+
+    def _look(self, average: Average, number: int) -> None:
+        """Tell the other members if an awaited payload has moved since the last look."""
+        if average.deadline_s < math.inf:
+            later = asyncio.get_running_loop().call_later
+            average.timer = later(average.deadline_s / LOOKS, self._look, average, number + 1)
+        awaited = (key for key in self._waiting if key[1][:3] == average.tag[:3])
+        senders = {key[0] for key in awaited if self._is_coming(key)}
+        # All their parcels count, as the awaited one may have to wait for its turn.
+        parcels = self._parcels.values() if senders else ()
+        now = sum(p.bytes_so_far for p in parcels if p.key[0] in senders and p.is_coming)
+        before, average.bytes_so_far = average.bytes_so_far, now
+        if now not in (0, before):
+            average.renew()
+            average.notify(number, sorted(senders))
 
     def begin_round(self, round_index: int) -> None:
         """See `Transport.begin_round`."""

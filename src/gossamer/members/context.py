@@ -27,7 +27,7 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import LOOKS, Notify
+from gossamer.comm.mailbox import LOOKS, Average
 from gossamer.comm.tags import NOTICE, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
@@ -61,9 +61,7 @@ class Carrier(Transport, Mail, Protocol):
     def weight(self, message: Outgoing) -> int:
         """Return the bytes that a message or letter is charged with."""
 
-    def averaging(
-        self, tag: Tag, deadline_s: float, notify: Notify
-    ) -> AbstractContextManager[None]:
+    def averaging(self, average: Average) -> AbstractContextManager[None]:
         """See `gossamer.comm.mailbox.Mailbox.averaging`."""
 
 
@@ -300,7 +298,7 @@ class WorkerContext(Outlet, Mail):
                 if isinstance(error, TimedOut) and progress.repeats:
                     progress.in_vain_s[awaited] = progress.in_vain_s.get(awaited, 0.0) + wait_s
                 elif isinstance(error, TimedOut):  # the method goes on without that message
-                    progress.counter += 1
+                    progress.count()
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
                 raise
@@ -326,7 +324,7 @@ class WorkerContext(Outlet, Mail):
                     f"{self.worker} is still receiving from worker {senders[0]}, and all wait",
                 )
 
-        return self._carrier.averaging(tag, self.deadline, notify)
+        return self._carrier.averaging(Average(tag, self.deadline, notify, self.progress.count))
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
         self.record("invalid_messages", 1.0)

@@ -22,7 +22,7 @@ class Progress(Activity):
     rounds_completed: int = 0
     round_started: int = -1
     loss: float | None = None  # mean training loss of the newest round; None where not finite
-    counter: int = 0  # steps trained, messages received, boundaries passed
+    counter: int = 0  # steps, messages received, boundaries, and what `count` adds
     repeats: bool = False  # an average of this round that has failed before
 
     def __post_init__(self) -> None:
@@ -32,13 +32,15 @@ class Progress(Activity):
         self.blame: Blame | None = None  # in this round
         self._moved = 0
 
-    def count_bytes(self, total: int) -> None:
-        """Count bytes that have moved as progress, as a transfer may take longer than a lease.
+    def count(self) -> None:
+        """Count progress of the communication, except during training: that may hang meanwhile."""
+        self.counter += not self.trainings
 
-        They do not count during training: a worker whose training hangs goes on receiving.
-        """
+    def count_bytes(self, total: int) -> None:
+        """Count the bytes that have moved so far, as a transfer may take longer than a lease."""
         before, self._moved = self._moved, total // PROGRESS_BYTES
-        self.counter += self._moved > before and not self.trainings
+        if self._moved > before:
+            self.count()
 
     def of_waiting(self) -> dict[str, Any]:
         """Return the fields of a report that describe the waits for peers."""

@@ -160,11 +160,14 @@ def _blamed(seats: Sequence[Seat]) -> Misfit | None:
 
 
 def _all_repeat(seats: Sequence[Seat]) -> bool:
-    """Return whether all workers wait in a repeated average of one round, on working links."""
+    """Return whether all workers are in a repeated average of one round, on working links.
+
+    They need not all wait at this moment: the arithmetic on a large model takes time as well.
+    """
     running = {seat.worker: seat for seat in seats if seat.phase == "running"}
     return len({seat.round_started for seat in running.values()}) == 1 and all(
-        seat.repeats and seat.waiting_for_peer and running.keys().isdisjoint(seat.unreached)
-        for seat in running.values()
+        s.repeats and not s.trains and s.busy is None and running.keys().isdisjoint(s.unreached)
+        for s in running.values()
     )
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Notify
+from gossamer.comm.mailbox import Average
 from gossamer.comm.tags import Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import TimedOut
@@ -115,9 +115,7 @@ class StoreCarrier(Transport, Mail):
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return self._store.take(self._sender, src, tag)
 
-    def averaging(
-        self, tag: Tag, deadline_s: float, notify: Notify
-    ) -> AbstractContextManager[None]:
+    def averaging(self, average: Average) -> AbstractContextManager[None]:
         return nullcontext()  # the tape knows which waits timed out
 
     def begin_round(self, round_index: int) -> None:

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Mailbox, Notify
+from gossamer.comm.mailbox import Average, Mailbox
 from gossamer.comm.tags import NOTICE, Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
@@ -79,10 +79,8 @@ class SimCarrier(Transport, Mail):
             self._note(self._place, "recv", src, tag, "")
         return payload
 
-    def averaging(
-        self, tag: Tag, deadline_s: float, notify: Notify
-    ) -> AbstractContextManager[None]:
-        return self._box.averaging(tag, deadline_s, notify)
+    def averaging(self, average: Average) -> AbstractContextManager[None]:
+        return self._box.averaging(average)
 
     def begin_round(self, round_index: int) -> None:
         self._round_index = round_index
