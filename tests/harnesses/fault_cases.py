@@ -42,7 +42,7 @@ DEADLINES_PER_FAULT = 4
 to leave out is known, and one in each of the two rounds that were planned with it."""
 FAULTY_DEADLINES = 6  # until the coordinator knows that a worker is mislabelling, and not slow
 LARGE = 4_000_000  # parameters that a case with slow links is charged with
-MIX_DEADLINES = 3  # that a round of gossip may wait for a peer: contribution, report, second mix
+MIX_DEADLINES = 4  # that a round of gossip may wait for a peer: two mixes, in two phases each
 
 METHODS: tuple[Method, ...] = (
     DiLoCo(inner_steps=INNER_STEPS),
@@ -120,8 +120,10 @@ class FaultCase:
         if self.faulty is not None:  # it is left out twice, or waited for in each mix
             costs_s += [2 * FAULTY_DEADLINES * self.deadline_s] if self._reduces_all else []
             round_s += 0.0 if self._reduces_all else MIX_DEADLINES * self.deadline_s
-        if self.slow is not None:  # two averages in a round; a fault repeats one, and a state comes
-            slow_s += 4 * (self.rounds + 3 * len(self.spans_s)) * self.slow.transfer_s
+        if self.slow is not None:
+            # Two averages in a round, in unequal chunks. After a fault one is repeated, and a
+            # state is sent.
+            slow_s += 6 * (self.rounds + 3 * len(self.spans_s)) * self.slow.transfer_s
         return self.rounds * round_s + slow_s + alone_s + sum(costs_s)
 
     def run(self, task: Steps) -> SimulationResult:

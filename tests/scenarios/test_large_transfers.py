@@ -72,6 +72,17 @@ def test_slow_links_cost_no_simulated_worker_its_place(method: str, links: str) 
     assert losses_of(simulated(method, SLOW_LINKS[links])) == []
 
 
+def test_a_simulated_average_is_sent_once_however_late_some_workers_come() -> None:
+    """The fast ones repeated it at each deadline, and the slow ones then did all attempts too."""
+    timing = TIMING.model_copy(update={"speeds": (1, 1, 0.01, 0.02)})
+    result, patient = (
+        simulated("diloco", SLOW_LINKS["all links"], deadline_s, rounds=2, timing=timing)
+        for deadline_s in (DEADLINE_S, 1e5)
+    )
+    for figure in ("time_s", "bytes_sent_total", "parameters_sha256"):
+        assert result.summary[figure] == patient.summary[figure]
+
+
 def test_a_slow_partner_costs_no_simulated_worker_its_place() -> None:
     """A worker that waited for it in two meetings in a row was removed."""
     timing = Timing(step_time=1, speeds=(1, 1, 0.15, 1))

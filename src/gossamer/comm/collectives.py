@@ -155,17 +155,18 @@ async def all_reduce_mean(
     Args:
         again: writes to `values` what they hold now, after a failure. Without it a copy is kept.
         flag: goes with the vote; see `Flag`.
-        disputes: of the earlier attempts at this average.
+        disputes: of the earlier attempts at an average that is repeated until it holds. Then a
+            peer that has not come to it yet is waited for; see `Context.averaging`.
     """
     members = tuple(workers)
     if len(members) == 1:
         return
     if again is None:
         again = partial(values.copy_, await ctx.compute(values.clone))
-    missed, disputes = _Missed(), disputes or Disputes()
+    missed, is_repeated, disputes = _Missed(), disputes is not None, disputes or Disputes()
     pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
     attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
-    with ctx.averaging(tag, members):
+    with ctx.averaging(tag, members, needs_all=is_repeated):
         await attempt.exchange()
         intact, checksums = attempt.is_intact, attempt.checksums
         invalid = [worker in missed.invalid or worker in disputes.malformed for worker in members]

@@ -232,11 +232,18 @@ class Context(Outlet, Protocol):
         sender has gone on to a later round or step and will never send it.
         """
 
-    def averaging(self, tag: Tag, group: Sequence[int]) -> AbstractContextManager[None]:
+    def averaging(
+        self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
+    ) -> AbstractContextManager[None]:
         """Return a block in which an average does not time out while its payload still moves.
 
         A member that is receiving over a slow link cannot send its next message yet. It tells the
         others, and their waits for this kind, round and step last for another deadline.
+
+        Args:
+            needs_all: a member that has sent nothing of this average yet is waited for until it
+                does, or the coordinator gives it up. It may be training, busy or joining, and
+                another attempt without it would only send all payload again.
         """
 
     def blame(self, error: WorkerFaulty) -> None:

@@ -55,12 +55,15 @@ class Average:
         notify: sends a notice to the other members; takes the number of the look and the senders
             whose payload is arriving.
         renewed: called whenever the deadline begins again.
+        absent: takes the key and the timeout of a wait for a member that has not come to the
+            average yet, which then goes on; None: such a wait times out.
     """
 
     tag: Tag
     deadline_s: float
     notify: Callable[[int, list[int]], None]
     renewed: Callable[[], None]
+    absent: Callable[[Key, float], None] | None = None
     until_s: float = -math.inf  # none of its waits times out before
     bytes_so_far: int = 0  # at the last look
     timer: asyncio.TimerHandle | None = None  # of the next look
@@ -238,12 +241,18 @@ class Mailbox(Generic[P]):
         """Give up what has not begun to come; the rest moves, or fails by itself."""
         if key not in self._waiting or self._waiting[key].done() or self._is_coming(key):
             return
-        loop, average = asyncio.get_running_loop(), self._averages.get(key[1][:3])
-        until_s = -math.inf if average is None else average.until_s
-        if until_s > max(loop.time(), renewed_s):  # a timer may be early by rounding
+        (src, tag), loop = key, asyncio.get_running_loop()
+        average = self._averages.get(tag[:3])
+        is_absent = self._newest.get((src, tag.kind), ())[:2] < (tag.round_index, tag.step)
+        # A timer may be early by rounding, so the time alone does not tell of a renewal.
+        if average is not None and (until_s := average.until_s) > max(loop.time(), renewed_s):
             self._timers[key] = loop.call_at(until_s, self._expire, key, timeout_s, until_s)
+        elif average is not None and average.absent is not None and is_absent:
+            average.absent(key, timeout_s)
+            timeout_s = average.deadline_s
+            self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
         else:
-            self._give_up(key, TimedOut(f"nothing from worker {key[0]} within {timeout_s:g} s"))
+            self._give_up(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
 
     def _is_coming(self, key: Key) -> bool:
         parcel = self._parcels.get(key)

@@ -27,7 +27,7 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import LOOKS, Average
+from gossamer.comm.mailbox import LOOKS, Average, Key
 from gossamer.comm.tags import NOTICE, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
@@ -283,10 +283,8 @@ class WorkerContext(Outlet, Mail):
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
     ) -> Tensor:
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
-        awaited = src, tag.phase
-        if tag.attempt > 0 and not progress.repeats:
-            progress.repeats = True
-            self._report()  # the time of a broken link counts from its first report
+        if tag.attempt > 0:
+            self._note_repeats()
         with progress.during("waits"):
             try:
                 work = self._received(src, tag, wait_s)
@@ -296,14 +294,14 @@ class WorkerContext(Outlet, Mail):
             except CommError as error:
                 progress.failed_transfers += 1
                 if isinstance(error, TimedOut) and progress.repeats:
-                    progress.in_vain_s[awaited] = progress.in_vain_s.get(awaited, 0.0) + wait_s
+                    progress.note_in_vain(src, tag, wait_s)
                 elif isinstance(error, TimedOut):  # the method goes on without that message
                     progress.count()
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
                 raise
             progress.counter += 1
-            progress.in_vain_s.pop(awaited, None)
+            progress.in_vain_s.pop((src, tag.phase), None)
             payload = to_device(payload, self.replica.parameters.device)
         try:
             return payload if read is None else await self.compute(read, payload)
@@ -311,7 +309,9 @@ class WorkerContext(Outlet, Mail):
             self._note_invalid(src, error)
             raise PayloadInvalid(str(error)) from None
 
-    def averaging(self, tag: Tag, group: Sequence[int]) -> AbstractContextManager[None]:
+    def averaging(
+        self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
+    ) -> AbstractContextManager[None]:
         def notify(look: int, senders: list[int]) -> None:
             notice, empty = tag._replace(phase=NOTICE, part=look), torch.empty(0)
             for peer in group:
@@ -324,7 +324,18 @@ class WorkerContext(Outlet, Mail):
                     f"{self.worker} is still receiving from worker {senders[0]}, and all wait",
                 )
 
-        return self._carrier.averaging(Average(tag, self.deadline, notify, self.progress.count))
+        def absent(key: Key, waited_s: float) -> None:
+            self.progress.note_in_vain(*key, waited_s)
+            self._note_repeats()
+
+        return self._carrier.averaging(
+            Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)
+        )
+
+    def _note_repeats(self) -> None:
+        if not self.progress.repeats:
+            self.progress.repeats = True
+            self._report()  # the time of a broken link counts from its first report
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
         self.record("invalid_messages", 1.0)

@@ -257,7 +257,7 @@ class Standing(Figures):
     trains: bool = False  # steps are under way
     busy: Busy | None = None
     starting: bool = False  # has a state, and has done no step on it
-    repeats: bool = False  # an average of this round that has failed before
+    repeats: bool = False  # an average of this round has failed, or waited for a deadline
     unreached: Annotated[tuple[Index, ...], Field(max_length=1024)] = ()  # no connection to these
     # Peers, each with the time for which repeated averages of this round have waited for nothing.
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()

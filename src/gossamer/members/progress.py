@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from gossamer.comm.tags import Tag
 from gossamer.members.activity import Activity
 from gossamer.members.messages import PEERS_SHOWN, Blame
 
@@ -23,7 +24,7 @@ class Progress(Activity):
     round_started: int = -1
     loss: float | None = None  # mean training loss of the newest round; None where not finite
     counter: int = 0  # steps, messages received, boundaries, and what `count` adds
-    repeats: bool = False  # an average of this round that has failed before
+    repeats: bool = False  # an average of this round has failed, or waited for a deadline
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -41,6 +42,10 @@ class Progress(Activity):
         before, self._moved = self._moved, total // PROGRESS_BYTES
         if self._moved > before:
             self.count()
+
+    def note_in_vain(self, src: int, tag: Tag, waited_s: float) -> None:
+        """Add the time for which a message of an average that is held up has not come."""
+        self.in_vain_s[src, tag.phase] = self.in_vain_s.get((src, tag.phase), 0.0) + waited_s
 
     def of_waiting(self) -> dict[str, Any]:
         """Return the fields of a report that describe the waits for peers."""

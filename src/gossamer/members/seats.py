@@ -68,7 +68,7 @@ class Seat:
     busy_since_s: float = 0.0
     busy_until_s: float = -math.inf  # before that no progress is expected
     busy_told: bool = False  # to the others
-    repeats: bool = False  # an average that has failed before
+    repeats: bool = False  # an average has failed, or waited for a deadline
     counted_s: float = -math.inf  # when `round_started` was last heard of
     stride: int = 0  # rounds in the time from one report to the next
     unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since

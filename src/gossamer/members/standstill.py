@@ -194,8 +194,10 @@ def _last_of_idle(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | N
     """Return the worker that is furthest behind, if all wait for each other."""
     present = [seat for seat in seats if seat.phase in ("running", "joining")]
     stuck = [seat for seat in present if seat.phase == "running" and seat.waiting_for_peer]
-    if not stuck or any(now_s <= seat.due_s(plan) + plan.deadline_s for seat in present):
+    # If they name a peer that they wait for, `_unheard` chooses better, and gets the time for it.
+    more_s = plan.deadline_s * (1 + 2 * _IN_VAIN_MAX if any(s.in_vain_s for s in stuck) else 1)
+    if not stuck or any(now_s <= seat.due_s(plan) + more_s for seat in present):
         return None
     last = min(stuck, key=lambda seat: (seat.round_started, -seat.worker))
-    reason = f"all have waited for each other for {2 * plan.deadline_s:g} s"
+    reason = f"all have waited for each other for {plan.deadline_s + more_s:g} s"
     return Misfit(last.worker, "hang", reason)
