@@ -108,7 +108,7 @@ def test_fewer_workers_do_not_go_on_without_the_only_one_with_the_newest_state(
     save(worker_folder(tmp_path, 1), 5, 6)
     assert first_round(tmp_path, 1, 50) == (RUN, 5)  # a round ahead, as at any kill
     save(worker_folder(tmp_path, 2), 32, 33)
-    with pytest.raises(ConfigError, match=r"round 33.*worker-002.*--workers 3"):
+    with pytest.raises(ConfigError, match=r"round 33.*worker-002.*with 3 workers"):
         first_round(tmp_path, 2, 50)
 
 

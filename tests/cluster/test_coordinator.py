@@ -898,7 +898,7 @@ async def test_fewer_workers_must_not_leave_the_newest_state_behind(tmp_path: Pa
             await worker.join(worker=index, run_id=run_id, checkpoint_rounds=[newest])
             await worker.client.leave("stopped", "by its user", timeout_s=BOUND_S)
             await worker.die()
-    with pytest.raises(ConfigError, match="round 10 with worker 2, which 1 workers would leave"):
+    with pytest.raises(ConfigError, match="round 9 with worker 1, which 1 workers would leave"):
         Coordinator(settings(tmp_path, workers=1))
     async with running(tmp_path, workers=2):  # one round may be lost, as by any stop
         pass

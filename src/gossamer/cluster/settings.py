@@ -13,7 +13,7 @@ from gossamer.cluster.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.fingerprint import first_difference
 from gossamer.members.plan import FIRST_STEP_S, KEEPALIVE_S, Plan
-from gossamer.members.seats import ALIVE
+from gossamer.members.seats import ALIVE, Seat, check_none_left_behind
 from gossamer.settings import Settings
 from gossamer.text_files import find_file
 from gossamer.units import Duration, parse_rate
@@ -192,22 +192,21 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
                 f"it was, and change that after `gossamer stop`"
             )
-        done = _rounds_reached(membership["seats"])
-        if not self.syncers and max(done) > max(done[: self.workers]) + 1:
-            furthest = done.index(max(done))
-            raise ConfigError(
-                f"the run has reached round {done[furthest]} with worker {furthest}, which "
-                f"{self.workers} workers would leave behind; go on with {furthest + 1} until the "
-                f"others have saved that state, or remove {self.store} to do without it"
-            )
+        if not self.syncers:
+            seats, away = _with_checkpoints(membership["seats"]), f"remove {self.store}"
+            check_none_left_behind(seats, self.workers, self.rounds, "with worker {}".format, away)
         return True
 
 
-def _rounds_reached(seats: list[dict[str, Any]]) -> list[int]:
-    """Return how far each stored seat has come; checkpoints of earlier generations do not count."""
-    newest = max(seat["generation"] for seat in seats)
-    saved = [seat["checkpoint_rounds"] if seat["generation"] == newest else [] for seat in seats]
-    return [max([seat["rounds_completed"], *own]) for seat, own in zip(seats, saved, strict=True)]
+def _with_checkpoints(stored: list[dict[str, Any]]) -> list[Seat]:
+    """Return stored seats, each with its last two rounds: later checkpoints are not reported."""
+    seats = [Seat.load(seat, 0.0) for seat in stored]
+    newest = max(seat.generation for seat in seats)
+    for seat in seats:
+        saved = seat.checkpoint_rounds if seat.generation == newest else ()
+        done = max([seat.rounds_completed, *saved])
+        seat.checkpoint_rounds, seat.generation = (done - 1, done), newest
+    return seats
 
 
 def _without(keys: Container[str], document: Any) -> Any:

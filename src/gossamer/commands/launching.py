@@ -249,7 +249,7 @@ def first_round(
     where only the folders of further workers have its newest state.
     """
     from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-    from gossamer.members.seats import Seat, rounds_to_go_on_from
+    from gossamer.members.seats import Seat, check_none_left_behind, rounds_to_go_on_from
 
     places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
@@ -257,13 +257,9 @@ def first_round(
         Seat(w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out)
         for w, o in enumerate(offers)
     ]
-    of_all = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=not syncers)
-    if of_all and (first := min(of_all)) >= workers:
-        raise ConfigError(
-            f"the run has reached round {of_all[first]} in {worker_folder(folder, first)}, which "
-            f"{workers} workers would leave behind; resume with --workers {first + 1} until the "
-            f"others have saved that state, or move that folder away to do without it"
-        )
+    check_none_left_behind(
+        seats, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
+    )
     rounds = rounds_to_go_on_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
     run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
     if rounds is None or not run_ids:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
+from gossamer.errors import ConfigError
 from gossamer.members.messages import (
     LEAD_ROUNDS,
     LONGEST_BUSY_S,
@@ -335,6 +336,24 @@ def rounds_to_go_on_from(
     }
     chosen = choose_round(held.values(), num_rounds)
     return None if chosen is None else {w: chosen for w, own in held.items() if chosen in own}
+
+
+def check_none_left_behind(
+    seats: Sequence[Seat], workers: int, num_rounds: int, holder: Callable[[int], str], away: str
+) -> None:
+    """Raise `ConfigError` if the first `workers` seats lack the state that the run goes on from.
+
+    Args:
+        holder: names the place where a worker's state is.
+        away: tells how to do without that state.
+    """
+    rounds = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=True)
+    if rounds and (first := min(rounds)) >= workers:
+        raise ConfigError(
+            f"the run has reached round {rounds[first]} {holder(first)}, which {workers} workers "
+            f"would leave behind; go on with {first + 1} workers until the others have saved "
+            f"that state, or {away} to do without it"
+        )
 
 
 def is_superseded(seats: Sequence[Seat], seat: Seat, num_rounds: int) -> bool:
