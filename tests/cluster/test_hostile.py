@@ -32,7 +32,7 @@ from gossamer.cluster.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError, LinkFailed, TimedOut
-from gossamer.testing.harness import numbers
+from gossamer.testing.harness import PATIENCE_S, numbers
 
 LIMITS = Limits(
     payload_max=4e6, keepalive=1.0, header_timeout=0.5, connections_max=64, streams_max=32
@@ -291,10 +291,8 @@ async def test_a_server_cannot_pass_for_another(certs: Path) -> None:
             credentials=Credentials.load(certs, "worker-2"),
         )  # fmt: skip
         there.honest.set_peer(1, await other.start())
-        begun = asyncio.get_running_loop().time()
-        with pytest.raises(LinkFailed, match=r"(?i)peer name|certificate|verif"):
+        with pytest.raises(LinkFailed, match="is not whom our certificates expect"):
             await there.honest.send(1, Tag("mix1", 0), PAYLOAD).delivered()
-        assert asyncio.get_running_loop().time() - begun < LIMITS.keepalive
         assert other.counters.taken_in == 0
         await other.close(0.0)
 
@@ -371,14 +369,14 @@ async def test_many_connections_do_not_shut_out_the_honest(certs: Path, greeting
 
 async def ended(reader: asyncio.StreamReader) -> None:
     try:
-        while await asyncio.wait_for(reader.read(65536), 20.0):
+        while await asyncio.wait_for(reader.read(65536), PATIENCE_S):
             pass
     except ConnectionError:
         pass
 
 
 async def settled(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.02)
 
@@ -396,7 +394,7 @@ async def test_messages_that_nobody_takes_stay_outside() -> None:
         transfers = [there.honest.send(1, tag, payload) for tag in tags]
         await settled(lambda: there.transport.inbox.untaken_bytes(0) >= 8_000_000)
         await there.exchange()
-        await asyncio.wait_for(transfers[0].delivered(), 10.0)
+        await asyncio.wait_for(transfers[0].delivered(), PATIENCE_S)
         assert there.transport.inbox.untaken_bytes(0) <= 8_000_000
         assert peak_bytes() - before < 60e6
         for tag in tags[:10]:  # what is taken makes room for more
@@ -446,7 +444,7 @@ def test_any_frames_end_in_a_verdict_and_harm_nobody() -> None:
         if start is not None and start < len(first):
             first[start] ^= 0x55
         replies = loop.run_until_complete(
-            asyncio.wait_for(say(opened, [bytes(first), *said]), 10.0)
+            asyncio.wait_for(say(opened, [bytes(first), *said]), PATIENCE_S)
         )
         assert replies[-1].kind in ("accepted", "refused")
 

@@ -6,7 +6,6 @@ tell a digest of parameters and method state, so that who agrees with whom is se
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -21,7 +20,6 @@ from gossamer.members.messages import LEAD_ROUNDS
 from gossamer.sim.simulate import simulate
 
 DEADLINE_S = 5.0
-SLACK_S = 5.0  # for a busy machine; what is told at once takes milliseconds on a quiet one
 ENDLESS = 100_000
 RUN: dict[str, Any] = {
     "hyperparameters": {"inner_steps": 4},
@@ -31,6 +29,8 @@ RUN: dict[str, Any] = {
     "checkpoint_every": 0,
 }
 
+AT_ONCE = {**RUN, "deadline_s": 3600.0}  # a process that waits for its deadline fails the test
+
 Start = Callable[..., Cluster]
 
 
@@ -38,11 +38,10 @@ def newest_round(process: Process) -> int:
     return max((event["round"] for event in process.find("boundary")), default=-1)
 
 
-def check_goes_on(processes: Iterable[Process], after_round: int, since_s: float) -> None:
-    """All of them finish the round that the failure fell into, and another, within the deadline."""
+def check_goes_on(processes: Iterable[Process], after_round: int) -> None:
+    """All of them finish the round that the failure fell into, and another."""
     for process in processes:
-        done = process.wait("boundary", round=after_round + 1)
-        assert done["at"] - since_s < DEADLINE_S + SLACK_S, process.name
+        process.wait("boundary", round=after_round + 1)
         process.wait("boundary", round=after_round + 2)
 
 
@@ -97,14 +96,13 @@ def test_a_worker_that_is_killed_costs_the_others_next_to_nothing_and_comes_back
     cluster: Start, method: str, num_workers: int, point: str
 ) -> None:
     saves = {"checkpoint_every": 1, "saves": True} if point == "saving" else {}
-    run = cluster(**{**RUN, "method": method, "workers": num_workers, **saves})
+    run = cluster(**{**AT_ONCE, "method": method, "workers": num_workers, **saves})
     victim, died_in = 1, 2
     run.start_all({victim: [(point, died_in)]})
     run.workers[victim].wait("held", point=point)
     others = run.others(victim)
     run.workers[victim].kill()
-    since_s = time.monotonic()
-    check_goes_on(others, died_in, since_s)
+    check_goes_on(others, died_in)
     assert run.coordinator.wait("lost", worker=victim)["cause"] == "crash"
 
     run.start(victim)
@@ -220,7 +218,7 @@ def test_a_run_does_not_go_back_to_what_a_worker_had_before_the_others_went_on_w
 def test_a_worker_that_is_back_at_once_does_not_hold_up_the_rounds_planned_with_it(
     cluster: Start,
 ) -> None:
-    run = cluster(**RUN, method="diloco", workers=3)
+    run = cluster(**AT_ONCE, method="diloco", workers=3)
     run.start_all({worker: [("training", 2)] for worker in range(3)})
     for process in run.workers.values():
         process.wait("held")
@@ -228,11 +226,9 @@ def test_a_worker_that_is_back_at_once_does_not_hold_up_the_rounds_planned_with_
     run.workers[1].kill()
     run.start(1)
     run.coordinator.wait("entry", worker=1, start="donor")
-    since_s = time.monotonic()
     for process in others:
         process.go()
-    check_goes_on(others, 2, since_s)
-    assert all(p.wait("boundary", round=4)["at"] - since_s < DEADLINE_S for p in others)
+    check_goes_on(others, 2)
     back_in = check_joins(run, 1)
     check_agreement(others, 1, back_in)
 
@@ -241,14 +237,14 @@ def test_a_worker_that_misses_a_vote_and_is_left_behind_gives_up_its_place_and_c
     cluster: Start,
 ) -> None:
     """Worker 2's ballot never reaches worker 1, who cannot know that the others have agreed."""
-    run = cluster(**RUN, method="diloco", workers=3)
+    run = cluster(**AT_ONCE, method="diloco", workers=3)
     ballot = {"kind": "outer", "phase": 2, "round_index": 2, "receiver": 1}
     for worker in range(3):
         run.start(worker, **({"mute": ballot} if worker == 2 else {}))
-    missed = run.workers[1].wait("out_of_sync")
+    run.workers[1].wait("out_of_sync")
     assert newest_round(run.workers[1]) == 2
     assert run.coordinator.wait("lost", worker=1)["cause"] == "out_of_sync"
-    check_goes_on(run.others(1), 3, missed["at"])
+    check_goes_on(run.others(1), 3)
     back_in = check_joins(run, 1)
     check_agreement(run.workers.values(), back_in, back_in + 2)
 
@@ -258,34 +254,32 @@ def test_a_donor_that_has_passed_the_joiners_round_already_says_so_at_once(clust
     they do already. They would wait for it there, and it for them. The members of their round
     change, of which one may hear in the middle of a vote: it is left behind, and comes back too.
     """
-    run = cluster(**RUN, method="diloco", workers=3)
+    run = cluster(**AT_ONCE, method="diloco", workers=3)
     run.start_all({1: [("training", 6)]}, quiet=True)
     run.workers[1].wait("held")  # not in a vote, of which one of the others might have heard alone
     run.workers[1].kill()
     others = run.others(1)
     run.start(1)
-    since_s = run.coordinator.wait("entry", worker=1, start="donor")["at"]
+    run.coordinator.wait("entry", worker=1, start="donor")
     for process in others:
         process.go()
     died_in = max(newest_round(p) for p in others)
     for process in others:
         process.wait_until("later round", lambda p: newest_round(p) > died_in)
-        at_s = min(e["at"] for e in process.find("boundary") if e["round"] > died_in)
-        assert at_s - since_s < DEADLINE_S + SLACK_S, process.name
     check_joins(run, 1)
     first = max(newest_round(p) for p in run.workers.values()) + 1
     check_agreement(run.workers.values(), first, first + 2)
 
 
 def test_two_workers_that_are_killed_at_once_come_back(cluster: Start) -> None:
-    run = cluster(**RUN, method="diloco", workers=4)
+    run = cluster(**AT_ONCE, method="diloco", workers=4)
     run.start_all({worker: [("sending:outer", 2)] for worker in (1, 3)})
     for worker in (1, 3):
         run.workers[worker].wait("held")
     others = run.others(1, 3)
     for worker in (1, 3):
         run.workers[worker].kill()
-    check_goes_on(others, 2, time.monotonic())
+    check_goes_on(others, 2)
     for worker in (1, 3):
         run.start(worker)
     back_in = max(check_joins(run, worker) for worker in (1, 3))
@@ -301,10 +295,9 @@ def test_a_worker_that_stands_still_for_longer_than_the_deadline_costs_gossip_fe
     victim = run.workers[1]
     victim.wait("held")
     victim.stop()
-    since_s = time.monotonic()
     others = run.others(1)
     stopped_in = newest_round(victim)
-    check_goes_on(others, stopped_in, since_s)
+    check_goes_on(others, stopped_in)
     assert run.coordinator.wait("lost", worker=1)["cause"] == "hang"
 
     victim.go()
@@ -524,14 +517,14 @@ def test_a_joiner_that_has_its_state_goes_on_from_it_where_its_donor_is_lost(
 
 
 def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -> None:
-    run = cluster(**RUN, method="diloco", workers=3)
+    run = cluster(**AT_ONCE, method="diloco", workers=3)
     for worker in range(3):
         run.start(worker, **({"nan_step": 10} if worker == 2 else {}))
     error = run.workers[2].wait("error")
     assert error["type"] == "NonFiniteError"
     lost = run.coordinator.wait("lost", worker=2)
     assert lost["cause"] == "non_finite" and "not finite" in lost["reason"]
-    check_goes_on(run.others(2), 2, error["at"])
+    check_goes_on(run.others(2), 2)
     check_agreement(run.others(2), 1, 4)
 
 

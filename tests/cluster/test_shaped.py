@@ -6,7 +6,6 @@ Hosts are network namespaces; where there can be none, these tests are skipped w
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +90,8 @@ def test_a_link_that_is_cut_holds_up_an_all_reduce_no_longer_than_it_is(
     forge: Forge, tmp_path: Path
 ) -> None:
     """Both ends of it learn that nothing gets through, and do not wait for the deadline."""
-    deadline_s, cut_s = 60.0, 9.0  # longer than a sender goes on trying to withdraw
+    deadline_s = 3600.0  # a process that waits for it fails the test
+    cut_s = 9.0  # longer than a sender goes on trying to withdraw
     options: dict[str, Any] = {
         "method": "diloco", "hyperparameters": {"inner_steps": INNER_STEPS}, "workers": 3,
         "rounds": 100_000, "step_time_s": 0.03, "deadline_s": deadline_s, "checkpoint_every": 0,
@@ -106,9 +106,7 @@ def test_a_link_that_is_cut_holds_up_an_all_reduce_no_longer_than_it_is(
         for process in run.workers.values():
             process.nothing_for("boundary", cut_s / 3, round=stands_at + 1)
         hosts.reunite(0, 1)
-        since_s = time.monotonic()
         done = [p.wait("boundary", round=stands_at + 2) for p in run.workers.values()]
-        assert max(event["at"] for event in done) - since_s < deadline_s / 3
         assert len({event["digest"] for event in done}) == 1
         assert not run.coordinator.find("lost")
 

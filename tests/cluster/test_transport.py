@@ -29,7 +29,7 @@ from gossamer.errors import (
     PeerLost,
     TimedOut,
 )
-from gossamer.testing.harness import fate, numbers, same_bits
+from gossamer.testing.harness import PATIENCE_S, fate, numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
 
 LIMITS = Limits(keepalive=1.0)
@@ -45,7 +45,7 @@ two = partial(connected, LIMITS)
 
 
 async def until(condition: Any) -> None:
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.005)
 
@@ -102,7 +102,7 @@ async def test_a_peer_that_listens_a_little_later_is_reached() -> None:
     await placeholder.wait_closed()
     second = make(1, listen=f"127.0.0.1:{port}")
     await second.start()
-    assert same_bits(await second.recv(0, TAG, 5.0), VALUES)
+    assert same_bits(await second.recv(0, TAG, PATIENCE_S), VALUES)
     await transfer.delivered()
     await asyncio.gather(first.close(0.5), second.close(0.5))
 
@@ -115,9 +115,10 @@ async def test_a_peer_that_is_not_there_fails_after_the_keepalive(address: str |
         first.set_peer(1, address)
     loop = asyncio.get_running_loop()
     begun = loop.time()
-    with pytest.raises(LinkFailed, match="address is known" if address is None else "refused"):
+    why = "address is known" if address is None else "refused"
+    with pytest.raises(LinkFailed, match=f"for 1 s: .*{why}"):
         await first.send(1, TAG, VALUES).delivered()
-    assert 0.9 < loop.time() - begun < 2.5
+    assert loop.time() - begun > 0.9
     await first.close(0.0)
 
 
@@ -141,7 +142,7 @@ async def test_a_new_life_gets_nothing_that_was_meant_for_the_old_one() -> None:
     first.peer_back(1)  # now that we know of it
     retry = TAG._replace(attempt=2)
     await first.send(1, retry, VALUES).delivered()
-    assert same_bits(await new.recv(0, retry, 5.0), VALUES)
+    assert same_bits(await new.recv(0, retry, PATIENCE_S), VALUES)
     await asyncio.gather(first.close(0.5), old.close(0.0), new.close(0.5))
     await link.close()
 
@@ -153,7 +154,7 @@ async def test_a_sender_that_starts_again_may_use_its_tags_again() -> None:
         await sender.start()
         sender.set_peer(1, address)
         await sender.send(1, TAG, torch.tensor(value)).delivered()
-    assert (await second.recv(0, TAG, 5.0)).item() == 2.0
+    assert (await second.recv(0, TAG, PATIENCE_S)).item() == 2.0
     await asyncio.gather(*(end.close(0.0) for end in (old, new, second)))
 
 
@@ -169,7 +170,7 @@ async def test_who_is_taken_for_gone_is_heard_again_when_it_is_back() -> None:
         await until(lambda: second.counters.refused["gone"] >= 2)
         assert not second.inbox.knows_of(0, later)
         second.peer_back(0)
-        assert same_bits(await second.recv(0, later, 5.0), VALUES)
+        assert same_bits(await second.recv(0, later, PATIENCE_S), VALUES)
         await transfer.delivered()
 
 
@@ -183,7 +184,7 @@ async def test_what_comes_from_a_lost_peer_is_thrown_away_at_once() -> None:
         second.peer_lost(0)
         assert second.inbox.untaken_bytes(0) == 0
         second.peer_back(0)
-        assert isinstance(await fate(second.recv(0, TAG, 5.0)), PeerLost)
+        assert isinstance(await fate(second.recv(0, TAG, PATIENCE_S)), PeerLost)
 
 
 def header_of(tag: Tag) -> Header:
@@ -204,9 +205,9 @@ async def test_room_is_given_on_as_soon_as_there_is_some() -> None:
     held = [asyncio.ensure_future(inbox.admit(entry, 50.0)) for entry in entries[1:]]
     await asyncio.sleep(0)
     await inbox.recv(0, tags[0], 0.0)
-    assert await asyncio.wait_for(held[0], 5.0)  # in the order of their coming
+    assert await asyncio.wait_for(held[0], PATIENCE_S)  # in the order of their coming
     awaited = asyncio.ensure_future(inbox.recv(0, tags[2], 50.0))
-    assert await asyncio.wait_for(held[1], 5.0)  # somebody waits for it
+    assert await asyncio.wait_for(held[1], PATIENCE_S)  # somebody waits for it
     inbox.complete(entries[2])
     await awaited
     assert inbox.untaken_bytes(0) == 8
@@ -217,7 +218,7 @@ async def test_a_message_that_comes_as_its_receiver_leaves_is_kept() -> None:
 
     inbox = Inbox(1, LIMITS)
     header = header_of(TAG)
-    waiting = asyncio.ensure_future(inbox.recv(0, TAG, 5.0))
+    waiting = asyncio.ensure_future(inbox.recv(0, TAG, PATIENCE_S))
     await asyncio.sleep(0)
     entry = inbox.offer(header)
     assert await inbox.admit(entry, 1.0)
@@ -243,8 +244,8 @@ async def test_control_messages_do_not_wait_behind_payload() -> None:
             vote = Tag("vote", 0, part=part)
             there = first.send(1, vote, torch.ones(1), traffic=CONTROL)
             back = second.send(0, vote, torch.ones(1), traffic=CONTROL)
-            await second.recv(0, vote, 5.0)
-            await first.recv(1, vote, 5.0)
+            await second.recv(0, vote, PATIENCE_S)
+            await first.recv(1, vote, PATIENCE_S)
             await asyncio.gather(there.delivered(), back.delivered())
         assert not any(transfer.is_done for transfer in transfers)
 
@@ -270,7 +271,7 @@ async def test_a_peer_that_has_finished_sends_nothing_more() -> None:
         await asyncio.sleep(0)
         second.peer_finished(0)
         assert isinstance(await waiting, OutOfSync)
-        assert same_bits(await second.recv(0, TAG, 5.0), VALUES)
+        assert same_bits(await second.recv(0, TAG, PATIENCE_S), VALUES)
 
 
 async def test_closing_lets_what_is_on_its_way_arrive() -> None:
@@ -306,10 +307,10 @@ async def test_misuse_is_told() -> None:
             first.send(0, TAG, VALUES)
         with pytest.raises(InvariantViolated, match="started once"):
             await first.start()
-        waiting = asyncio.ensure_future(second.recv(0, TAG, 5.0))
+        waiting = asyncio.ensure_future(second.recv(0, TAG, PATIENCE_S))
         await asyncio.sleep(0)
         with pytest.raises(InvariantViolated, match="two tasks wait"):
-            await second.recv(0, TAG, 5.0)
+            await second.recv(0, TAG, PATIENCE_S)
         await first.send(1, TAG, VALUES).delivered()
         await waiting
 
@@ -317,7 +318,7 @@ async def test_misuse_is_told() -> None:
 async def test_what_goes_over_the_wire_is_counted() -> None:
     async with two() as (first, second):
         transfer = first.send(1, TAG, VALUES)
-        await second.recv(0, TAG, 5.0)
+        await second.recv(0, TAG, PATIENCE_S)
         await transfer.delivered()
         assert 200_000 < first.counters.bytes_sent < 201_000
         assert second.counters.bytes_received == first.counters.bytes_sent

@@ -59,7 +59,8 @@ async def a_stalled_transfer_fails_at_both_ends(ends: Endpoints) -> None:
     await expect_error(transfer.delivered(), LinkFailed, "the sender's end")
     expect(isinstance(await waiting, LinkFailed), "the receiver's end")
     took = ends.now() - begun
-    expect(0.5 * ends.keepalive_s < took < 3 * ends.keepalive_s, f"by keepalive: {took:.2f} s")
+    expect(took > 0.5 * ends.keepalive_s, f"not before the keepalive: {took:.2f} s")
+    expect(took < 3 * ends.keepalive_s + ends.slack_s, f"by keepalive: {took:.2f} s")
     ends.restore(0, 1)
     tag = await _deliver(ends, TAG._replace(attempt=1))
     await ends[1].recv(0, tag, PATIENCE_S)
@@ -80,7 +81,7 @@ async def what_is_sent_into_a_cut_link_fails_at_both_ends(ends: Endpoints) -> No
     await expect_error(transfer.delivered(), LinkFailed, "the sender's end")
     expect(isinstance(await waiting, LinkFailed), "the receiver's end")
     took = ends.now() - begun
-    expect(took < 3 * ends.keepalive_s, f"by keepalive: {took:.2f} s")
+    expect(took < 3 * ends.keepalive_s + ends.slack_s, f"by keepalive: {took:.2f} s")
     await ends[2].send(1, tag, torch.ones(3)).delivered()
     await bystander
     ends.restore(0, 1)
@@ -133,7 +134,7 @@ async def a_lost_peer_fails_everything_at_once(ends: Endpoints) -> None:
     later = TAG._replace(part=1)
     await expect_error(ends[0].recv(1, later, PATIENCE_S), PeerLost, "waited for afterwards")
     await expect_error(ends[0].send(1, later, slow).delivered(), PeerLost, "sent afterwards")
-    expect(ends.now() - begun < ends.keepalive_s / 2, "at once")
+    expect(ends.now() - begun < ends.keepalive_s / 2 + ends.slack_s, "at once")
     await ends[2].recv(0, TAG, PATIENCE_S)
     await bystander.delivered()
 

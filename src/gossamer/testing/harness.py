@@ -18,11 +18,16 @@ from gossamer.errors import CommError
 PATIENCE_S = 60.0
 """Time limit for what takes a moment unless the machine is very busy."""
 
+SLACK_S = 10.0
+"""`Ends.slack_s` of transports that use the real clock."""
+
 
 class Ends(Protocol):
     """Some processes that exchange messages or letters, and ways to make them fail."""
 
     keepalive_s: float
+    slack_s: float
+    """Time that a busy machine may add to any limit; 0 where time is virtual."""
 
     async def kill(self, worker: int) -> None:
         """Kill the worker's process, and tell the others that it is gone."""

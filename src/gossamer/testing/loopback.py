@@ -11,7 +11,7 @@ from gossamer.cluster.certs import Credentials, worker_name
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.comm.tags import Tag
-from gossamer.testing.harness import left_over
+from gossamer.testing.harness import SLACK_S, left_over
 
 KEEPALIVE_S = 1.0
 _SCENARIO_S = 60.0
@@ -110,7 +110,7 @@ class _LoopbackEndpoints:
     def __init__(
         self, num_workers: int, certs: Path | None, limits: Limits, rate: float | None
     ) -> None:
-        self.keepalive_s = limits.keepalive
+        self.keepalive_s, self.slack_s = limits.keepalive, SLACK_S
         self._num_workers, self._certs, self._limits, self._rate = num_workers, certs, limits, rate
         self._transports: list[GrpcTransport] = []
         self._links: dict[tuple[int, int], CuttableLink] = {}  # from, to

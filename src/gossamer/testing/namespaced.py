@@ -37,7 +37,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.comm.transport import Transport
 from gossamer.testing.agent import hear, say
-from gossamer.testing.harness import PATIENCE_S
+from gossamer.testing.harness import PATIENCE_S, SLACK_S
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 
 KEEPALIVE_S = 1.0
@@ -152,7 +152,7 @@ class _NamespacedEndpoints:
     """Implements `Endpoints`."""
 
     def __init__(self, forge: _Forge, num_workers: int, hosts: Hosts, options: dict[str, Any]):
-        self.keepalive_s = float(options["limits"]["keepalive"])
+        self.keepalive_s, self.slack_s = float(options["limits"]["keepalive"]), SLACK_S
         self._forge, self._hosts, self._options = forge, hosts, options
         self._cut: list[tuple[int, int]] = []
         self._ends = [self._start(worker) for worker in range(num_workers)]

@@ -40,7 +40,7 @@ class _SimulatedEndpoints:
     """Implements `Endpoints`."""
 
     def __init__(self, loop: VirtualLoop, num_workers: int, network: Network) -> None:
-        self.keepalive_s = network.keepalive
+        self.keepalive_s, self.slack_s = network.keepalive, 0.0
         self._loop, self._links = loop, _CutLinks(num_workers)
         sim_network = SimNetwork(loop, network, num_workers, self._links, seed=0)
         self._post = Post(loop, sim_network, num_workers)
