@@ -153,6 +153,15 @@ def test_a_simulated_faulty_peer_costs_no_other_worker_its_place_or_a_step(
     FaultCase(0, method, workers, 10, 8.0, 0.01, Faults(), (), peer).verify()
 
 
+@pytest.mark.parametrize("faulty", [0, 1])
+@pytest.mark.parametrize("latency_s", [0.0, 0.3])
+def test_of_two_simulated_workers_the_one_that_is_never_heard_leaves(
+    faulty: int, latency_s: float
+) -> None:
+    peer = FaultyPeer(faulty, "an earlier round", 2, math.inf)
+    FaultCase(0, DiLoCo(inner_steps=2), 2, 10, 4.0, latency_s, Faults(), (), peer).verify()
+
+
 def test_a_method_that_returns_early_has_not_finished_between_processes(cluster: Start) -> None:
     """Only the simulator knew that rule: the run was reported as complete."""
     run = cluster(**{**RUN, "workers": 1, "rounds": 4})

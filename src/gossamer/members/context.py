@@ -325,7 +325,8 @@ class WorkerContext(Outlet, Mail):
                 )
 
         def absent(key: Key, waited_s: float) -> None:
-            self.progress.note_in_vain(*key, waited_s)
+            # Counted twice: a worker whose labels are wrong waits too, but has heard the others.
+            self.progress.note_in_vain(*key, 2 * waited_s)
             self._note_repeats()
 
         return self._carrier.averaging(
