@@ -312,6 +312,8 @@ def run_worker(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
         worker=options.get("worker"),
         events=tell,
     )
+    if options.get("saves_at_signal"):
+        signal.signal(signal.SIGTERM, lambda *_: process.end_after_round())
     if "largest_file_bytes" in options:
         most = options["largest_file_bytes"]
         resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))

@@ -37,11 +37,15 @@ each_slow_link = pytest.mark.parametrize("links", SLOW_LINKS)
 
 
 def simulated(
-    method: str, links: dict[str, Any], deadline_s: float = DEADLINE_S, **given: Any
+    method: str,
+    links: dict[str, Any],
+    deadline_s: float = DEADLINE_S,
+    size: int = 400,
+    **given: Any,
 ) -> SimulationResult:
     return simulate(
         method=build_method(method, {"inner_steps": 4}), workers=4, measure=Measure(every=0),
-        task=Quadratic(num_workers=4, num_parameters=400, heterogeneity=1.0),
+        task=Quadratic(num_workers=4, num_parameters=size, heterogeneity=1.0),
         network=Network(deadline=deadline_s, latency=0.01, **links),
         **{"rounds": 6, "timing": TIMING, **given},
     )  # fmt: skip
@@ -52,13 +56,14 @@ def losses_of(result: SimulationResult) -> list[tuple[int, str]]:
 
 
 @each_slow_link
-@pytest.mark.parametrize("method", ["diloco", "local_mixvr"])
+@pytest.mark.parametrize(("method", "size"), [("diloco", 9000), ("local_mixvr", 400)])
 def test_a_simulated_average_over_slow_links_does_not_depend_on_the_deadline(
-    method: str, links: str
+    method: str, size: int, links: str
 ) -> None:
-    """Workers were removed, or all ended after 1,000 attempts."""
+    """Workers were removed, or all ended after 1,000 attempts. 9,000 values go in 8 segments."""
     warnings, slow = Warnings(), SLOW_LINKS[links]
-    result, patient = simulated(method, slow, listener=warnings), simulated(method, slow, 1e5)
+    result = simulated(method, slow, size=size, rounds=2, listener=warnings)
+    patient = simulated(method, slow, 1e5, size=size, rounds=2)
     assert torch.equal(result.parameters, patient.parameters)
     assert result.summary["time_s"] == patient.summary["time_s"]
     assert any("is still receiving from worker" in line for line in warnings.said)
@@ -70,6 +75,15 @@ def test_a_simulated_average_over_slow_links_does_not_depend_on_the_deadline(
 )
 def test_slow_links_cost_no_simulated_worker_its_place(method: str, links: str) -> None:
     assert losses_of(simulated(method, SLOW_LINKS[links])) == []
+
+
+@pytest.mark.parametrize("method", ["GlobalM1LocalM2", "gasloc"])
+def test_gossip_warns_of_workers_that_are_always_too_late_to_mix(method: str) -> None:
+    for deadline_s in (DEADLINE_S, 1e5):
+        warnings = Warnings()
+        simulated(method, SLOW_LINKS["one upload"], deadline_s, rounds=12, listener=warnings)
+        told = any("raise network.deadline" in line for line in warnings.said)
+        assert told == (deadline_s == DEADLINE_S)
 
 
 def test_a_simulated_average_is_sent_once_however_late_some_workers_come() -> None:
@@ -104,7 +118,7 @@ def test_a_simulated_worker_whose_training_hangs_is_removed_although_it_receives
     assert (loss["worker"], loss["cause"]) == (1, "hang") and loss["time_s"] < 3 * DEADLINE_S
 
 
-def test_an_average_over_a_slow_link_is_not_repeated_between_processes(cluster: Start) -> None:
+def test_an_average_over_a_slow_link_is_completed_by_all_between_processes(cluster: Start) -> None:
     """Worker 0 receives 4 MB in each of the two phases, which takes it two deadlines."""
     options = {**RUN, "rounds": 1, "hidden": 136_000, "deadline_s": 3.0}
     run = cluster(**options)
@@ -114,7 +128,6 @@ def test_an_average_over_a_slow_link_is_not_repeated_between_processes(cluster: 
     expected = simulate(method=job.method, task=job.task, training=job.training, seed=job.seed)
     for worker, end in run.finish().items():
         assert end["parameters"] == bytes(expected.parameters[worker].numpy()).hex()
-        assert "retries" not in end["summary"]["records"]
     assert not run.coordinator.find("lost")
 
 

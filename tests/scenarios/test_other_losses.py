@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -314,3 +316,22 @@ def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluste
         process.go()
     again.wait("error", type="TooLate")
     assert len({end["summary"]["digest"] for end in run.finish(1, 2).values()}) == 1
+
+
+def test_a_signal_saves_the_round_without_a_coordinator_although_a_peer_is_slow(
+    cluster: Start,
+) -> None:
+    """After a deadline the slow peer was taken for gone, and nothing was saved."""
+    run = cluster(**{**RUN, "workers": 2, "saves": True, "deadline_s": 2.0})
+    run.start_all({worker: [("training", 1)] for worker in range(2)}, saves_at_signal=True)
+    for process in run.workers.values():
+        process.wait("held")
+    run.coordinator.kill()
+    for process in run.workers.values():
+        os.kill(process.pid, signal.SIGTERM)
+    run.workers[0].go()
+    run.workers[0].nothing_for("error", 3.0)
+    run.workers[1].go()
+    for process in run.workers.values():
+        assert "without saving" not in process.wait("error")["message"]
+    assert len(list(run.folder.glob("worker-*/round-*2"))) == 2

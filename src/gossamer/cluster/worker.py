@@ -177,7 +177,8 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._tell_cut_off()
-            if self._saves_and_ends and progress.repeats and not self._client.connected:
+            is_held_up = progress.repeats and self._transport.unreached  # not by a slow peer
+            if self._saves_and_ends and is_held_up and not self._client.connected:
                 self.stop()  # a peer has ended first, and only the coordinator could leave it out
                 raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
             counters, busy = self._transport.counters, progress.busy_with()

@@ -150,7 +150,7 @@ async def all_reduce_mean(
 
     In place; after that failure `values` is as it was. It runs to its end even where a link has
     failed, as the others cannot know, and a vote then tells everybody. A peer that let the deadline
-    pass is not waited for again: the attempt takes one deadline at most, and what arrives.
+    pass is not waited for again: the attempt takes one deadline more than its transfers at most.
 
     Args:
         again: writes to `values` what they hold now, after a failure. Without it a copy is kept.

@@ -52,7 +52,7 @@ class Average:
     """An average that this worker takes part in; see `Context.averaging`.
 
     Args:
-        notify: sends a notice to the other members; takes the number of the look and the senders
+        notify: sends a notice to the other members; takes its number, from 1, and the senders
             whose payload is arriving.
         renewed: called whenever the deadline begins again.
         absent: takes the key and the timeout of a wait for a member that has not come to the
@@ -66,6 +66,7 @@ class Average:
     absent: Callable[[Key, float], None] | None = None
     until_s: float = -math.inf  # none of its waits times out before
     bytes_so_far: int = 0  # at the last look
+    notices: int = 0  # sent so far
     timer: asyncio.TimerHandle | None = None  # of the next look
 
     def renew(self) -> None:
@@ -262,7 +263,7 @@ class Mailbox(Generic[P]):
     def averaging(self, average: Average) -> Iterator[None]:
         """See `Context.averaging`."""
         self._averages[average.tag[:3]] = average
-        self._look(average, 0)
+        self._look(average)
         try:
             yield
         finally:
@@ -270,11 +271,11 @@ class Mailbox(Generic[P]):
             if average.timer is not None:
                 average.timer.cancel()
 
-    def _look(self, average: Average, number: int) -> None:
+    def _look(self, average: Average) -> None:
         """Tell the other members if an awaited payload has moved since the last look."""
         if average.deadline_s < math.inf:
             later = asyncio.get_running_loop().call_later
-            average.timer = later(average.deadline_s / LOOKS, self._look, average, number + 1)
+            average.timer = later(average.deadline_s / LOOKS, self._look, average)
         awaited = (key for key in self._waiting if key[1][:3] == average.tag[:3])
         senders = {key[0] for key in awaited if self._is_coming(key)}
         # All their parcels count, as the awaited one may have to wait for its turn.
@@ -283,7 +284,8 @@ class Mailbox(Generic[P]):
         before, average.bytes_so_far = average.bytes_so_far, now
         if now not in (0, before):
             average.renew()
-            average.notify(number, sorted(senders))
+            average.notices += 1
+            average.notify(average.notices, sorted(senders))
 
     def begin_round(self, round_index: int) -> None:
         """See `Transport.begin_round`."""

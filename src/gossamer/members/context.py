@@ -53,6 +53,7 @@ from gossamer.training.settings import Training
 P = ParamSpec("P")
 R = TypeVar("R")
 Beside = Callable[[Callable[[], Any]], Awaitable[Any]]
+LATE_ROUNDS = 3  # a peer that hangs is given up sooner
 
 
 class Carrier(Transport, Mail, Protocol):
@@ -183,6 +184,7 @@ class WorkerContext(Outlet, Mail):
         self._trainer, self._carrier, self._beside = trainer, carrier, beside
         self._members, self._boundary, self._report = members, boundary, report
         self._warn, self._warned_of = warn, set[str]()
+        self._late_in: dict[int, set[int]] = {}  # by peer: rounds since its last message
         self.progress, self._ledger, self._recorded = progress, ledger, recorded
         self._connected, self._joining = connected, joining
         self._present_syncers = present_syncers
@@ -297,11 +299,13 @@ class WorkerContext(Outlet, Mail):
                     progress.note_in_vain(src, tag, wait_s)
                 elif isinstance(error, TimedOut):  # the method goes on without that message
                     progress.count()
+                    self._note_late(src, tag.round_index)
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
                 raise
             progress.counter += 1
             progress.in_vain_s.pop((src, tag.phase), None)
+            self._late_in.pop(src, None)
             payload = to_device(payload, self.replica.parameters.device)
         try:
             return payload if read is None else await self.compute(read, payload)
@@ -312,16 +316,16 @@ class WorkerContext(Outlet, Mail):
     def averaging(
         self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
     ) -> AbstractContextManager[None]:
-        def notify(look: int, senders: list[int]) -> None:
-            notice, empty = tag._replace(phase=NOTICE, part=look), torch.empty(0)
+        def notify(number: int, senders: list[int]) -> None:
+            notice, empty = tag._replace(phase=NOTICE, part=number), torch.empty(0)
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):
                     self._carrier.dispatch(Outgoing(peer, notice, empty, CONTROL))
-            if look > LOOKS:
+            if number > LOOKS:
                 self.warn_once(
                     "slow average",
                     f"an average takes longer than the deadline of {self.deadline:g} s: worker "
-                    f"{self.worker} is still receiving from worker {senders[0]}, and all wait",
+                    f"{self.worker} is still receiving from worker {senders[0]}",
                 )
 
         def absent(key: Key, waited_s: float) -> None:
@@ -337,6 +341,18 @@ class WorkerContext(Outlet, Mail):
         if not self.progress.repeats:
             self.progress.repeats = True
             self._report()  # the time of a broken link counts from its first report
+
+    def _note_late(self, src: int, round_index: int) -> None:
+        """Warn of a peer that is always too late: it keeps its place, but is never mixed with."""
+        rounds = self._late_in.setdefault(src, set())
+        rounds.add(round_index)
+        if len(rounds) == LATE_ROUNDS:
+            self.warn_once(
+                f"late {src}",
+                f"worker {self.worker} has not mixed with worker {src} in {LATE_ROUNDS} tries, as "
+                f"that one came more than {self.deadline:g} s late each time, and their models may "
+                f"drift apart; if its steps or links are that much slower, raise network.deadline",
+            )
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
         self.record("invalid_messages", 1.0)

@@ -31,9 +31,10 @@ Cost        sent per worker and round: 2 (M-1)/M P values, blocking; a byte per 
             extra memory: 2 P (anchor, momentum), and P while the outer gradient is on its way (it
             lies where the gradient was, and the mean is written over it)
 
-Fails       a lost, late or damaged message fails the whole all-reduce, which all workers then
-            repeat until it succeeds; a worker that is gone is left out of the next attempt. A
-            non-finite outer gradient ends the worker that made it, before anything is sent.
+Fails       a lost or damaged message fails the whole all-reduce, which all workers then repeat
+            until it succeeds; a worker that is late is waited for, and one that is gone is left out
+            of the next attempt. A non-finite outer gradient ends the worker that made it, before
+            anything is sent.
 """
 
 from __future__ import annotations

@@ -123,7 +123,8 @@ class Network(Settings):
     )
     deadline: Duration | None = Field(
         default=None, gt=0,
-        description="time after which a message that a worker waits for counts as lost; left "
+        description="time after which an awaited message counts as lost, unless the transfers of "
+        "its average still move; an average that all adopt waits for late workers; left "
         "out: computed from the network, the model and the step time",
     )  # fmt: skip
     keepalive: Duration = Field(
