@@ -55,6 +55,7 @@ from gossamer.cluster.control import Client
 from gossamer.cluster.coordinator import serve
 from gossamer.cluster.job import Job
 from gossamer.cluster.outbox import Sending
+from gossamer.cluster.pacing import Line
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.store import Store
 from gossamer.cluster.syncer import SyncerProcess
@@ -312,6 +313,8 @@ def run_worker(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
         worker=options.get("worker"),
         events=tell,
     )
+    if options.get("uploads_freely"):  # `rate` then limits only what it receives
+        Line.send = lambda line, num_bytes, now: now  # type: ignore[method-assign]
     if options.get("saves_at_signal"):
         signal.signal(signal.SIGTERM, lambda *_: process.end_after_round())
     if "largest_file_bytes" in options:

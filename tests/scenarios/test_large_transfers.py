@@ -123,7 +123,7 @@ def test_an_average_over_a_slow_link_is_completed_by_all_between_processes(clust
     options = {**RUN, "rounds": 1, "hidden": 136_000, "deadline_s": 3.0}
     run = cluster(**options)
     for worker in range(3):
-        run.start(worker, rate=None if worker else 700_000)
+        run.start(worker, rate=None if worker else 700_000, uploads_freely=True)
     job = make_job(options, lambda point, round_index: None)
     expected = simulate(method=job.method, task=job.task, training=job.training, seed=job.seed)
     for worker, end in run.finish().items():

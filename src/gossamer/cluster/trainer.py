@@ -104,7 +104,7 @@ class ProcessProgress(Progress):
 
 
 class ThreadTrainer:
-    """Implements `gossamer.members.context.Trainer` for one process.
+    """Implements `gossamer.members.ports.Trainer` for one process.
 
     Args:
         thread: where the numerics run.

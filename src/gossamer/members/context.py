@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -31,7 +31,6 @@ from gossamer.comm.mailbox import LOOKS, Average, Key
 from gossamer.comm.tags import NOTICE, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
-from gossamer.comm.transport import Transport
 from gossamer.errors import (
     CommError,
     PayloadCorrupt,
@@ -44,6 +43,7 @@ from gossamer.errors import (
 from gossamer.members.course import Course
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import PEERS_SHOWN, Blame
+from gossamer.members.ports import Carrier, Trainer
 from gossamer.members.progress import Progress
 from gossamer.seeding import torch_stream
 from gossamer.training.devices import to_device, to_host
@@ -54,43 +54,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 Beside = Callable[[Callable[[], Any]], Awaitable[Any]]
 LATE_ROUNDS = 3  # a peer that hangs is given up sooner
-
-
-class Carrier(Transport, Mail, Protocol):
-    """A carrier of messages and letters that knows their weight on the wire."""
-
-    def weight(self, message: Outgoing) -> int:
-        """Return the bytes that a message or letter is charged with."""
-
-    def averaging(self, average: Average) -> AbstractContextManager[None]:
-        """See `gossamer.comm.mailbox.Mailbox.averaging`."""
-
-
-class Trainer(Protocol):
-    """A worker's training: the numerics, and the time that they take. See `Context`."""
-
-    def scratch(self) -> Tensor:
-        """Return a vector [P] that is not in use until the next training call."""
-
-    def apply_gradient(self, gradient: Tensor) -> None:
-        """Do one inner step with a given gradient."""
-
-    def learning_rate(self) -> float:
-        """Return the learning rate of the next inner step."""
-
-    async def train(self, num_steps: int) -> TrainReport:
-        """Do inner steps, in place."""
-
-    async def gradient(self) -> tuple[Tensor, TrainReport]:
-        """Return the gradient [P] on the next batch."""
-
-    async def gradients(
-        self, points: Sequence[Tensor], num_batches: int
-    ) -> tuple[list[Tensor], TrainReport]:
-        """Return mean gradients [P] at `points` over the next batches."""
-
-    async def predict(self) -> Tensor:
-        """Return log-probabilities on the probe batch."""
 
 
 class _Unsent:

@@ -100,7 +100,7 @@ class _Sent:
 
 
 class StoreCarrier(Transport, Mail):
-    """One replayed part's connection; implements `gossamer.members.context.Carrier`."""
+    """One replayed part's connection; implements `gossamer.members.ports.Carrier`."""
 
     def __init__(self, store: MessageStore, sender: PartId) -> None:
         self._store, self._sender = store, sender

@@ -76,7 +76,7 @@ class Kept:
 
 
 class _Trainer:
-    """Implements `gossamer.members.context.Trainer`: trains at once, without waiting."""
+    """Implements `gossamer.members.ports.Trainer`: trains at once, without waiting."""
 
     def __init__(self, engine: Engine, replica: Replica) -> None:
         self._engine, self._replica = engine, replica

@@ -29,7 +29,7 @@ async def _no_thaw(place: int) -> None:
 
 
 class SimCarrier(Transport, Mail):
-    """Implements `gossamer.members.context.Carrier`, and the transport of a `Participant`.
+    """Implements `gossamer.members.ports.Carrier`, and the transport of a `Participant`.
 
     Args:
         place: among workers and syncers.
