@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.tags import NOTICE, Tag
+from gossamer.comm.tags import RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag
@@ -52,7 +52,7 @@ class Average:
     """An average that this worker takes part in; see `Context.averaging`.
 
     Args:
-        notify: sends a notice to the other members; takes its number, from 1, and the senders
+        notify: sends a renewal to the other members; takes its number, from 1, and the senders
             whose payload is arriving.
         renewed: called whenever the deadline begins again.
         absent: takes the key and the timeout of a wait for a member that has not come to the
@@ -66,7 +66,7 @@ class Average:
     absent: Callable[[Key, float], None] | None = None
     until_s: float = -math.inf  # none of its waits times out before
     bytes_so_far: int = 0  # at the last look
-    notices: int = 0  # sent so far
+    renewals: int = 0  # sent so far
     timer: asyncio.TimerHandle | None = None  # of the next look
 
     def renew(self) -> None:
@@ -112,7 +112,7 @@ class Mailbox(Generic[P]):
     def arrive(self, parcel: P) -> None:
         """Hand a parcel over that is complete."""
         parcel.state, tag = "arrived", parcel.key[1]
-        if tag.phase == NOTICE and (average := self._averages.get(tag[:3])) is not None:
+        if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
         self._hand_over(parcel)
         self._note_newest(parcel)
@@ -284,8 +284,8 @@ class Mailbox(Generic[P]):
         before, average.bytes_so_far = average.bytes_so_far, now
         if now not in (0, before):
             average.renew()
-            average.notices += 1
-            average.notify(average.notices, sorted(senders))
+            average.renewals += 1
+            average.notify(average.renewals, sorted(senders))
 
     def begin_round(self, round_index: int) -> None:
         """See `Transport.begin_round`."""

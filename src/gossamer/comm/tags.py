@@ -11,7 +11,7 @@ from typing import NamedTuple
 STATE_KINDS = ("join", "start")
 """Kinds of messages that hand a state over, which no membership of a round is part of."""
 
-NOTICE = 1 << 30
+RENEWAL = 1 << 30
 """The phase of an empty message: its sender is still receiving the payload of an average."""
 
 

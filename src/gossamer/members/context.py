@@ -28,7 +28,7 @@ from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Tr
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.mailbox import LOOKS, Average, Key
-from gossamer.comm.tags import NOTICE, Members, Tag
+from gossamer.comm.tags import RENEWAL, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
@@ -280,10 +280,10 @@ class WorkerContext(Outlet, Mail):
         self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
     ) -> AbstractContextManager[None]:
         def notify(number: int, senders: list[int]) -> None:
-            notice, empty = tag._replace(phase=NOTICE, part=number), torch.empty(0)
+            renewal, empty = tag._replace(phase=RENEWAL, part=number), torch.empty(0)
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):
-                    self._carrier.dispatch(Outgoing(peer, notice, empty, CONTROL))
+                    self._carrier.dispatch(Outgoing(peer, renewal, empty, CONTROL))
             if number > LOOKS:
                 self.warn_once(
                     "slow average",

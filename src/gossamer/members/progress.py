@@ -9,7 +9,7 @@ from gossamer.comm.tags import Tag
 from gossamer.members.activity import Activity
 from gossamer.members.messages import PEERS_SHOWN, Blame
 
-PROGRESS_BYTES = 1 << 16  # votes and notices stay below this, as they are sent in a standstill too
+PROGRESS_BYTES = 1 << 16  # more than votes, which are sent in a standstill too
 
 
 @dataclass
