@@ -12,7 +12,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -155,6 +155,7 @@ class Forge:
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(self._address)
         self._listener.listen(64)
+        self._reserved = ExitStack()
         self._processes: dict[int, Process] = {}
         self._next = 0
         self._parent = subprocess.Popen(
@@ -192,8 +193,16 @@ class Forge:
             process.close()
         self._processes = {}
 
+    def reserve_address(self) -> str:
+        """Return an address that nothing else is given while its server is down for a restart."""
+        holder = self._reserved.enter_context(socket.socket())
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # lets a server listen there
+        holder.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{holder.getsockname()[1]}"
+
     def close(self) -> None:
         self.end_all()
+        self._reserved.close()
         assert self._parent.stdin is not None
         self._parent.stdin.close()
         self._parent.wait(PATIENCE_S)
@@ -210,7 +219,7 @@ class Cluster:
         self.workers: dict[int, Process] = {}
         self.syncers: dict[int, Process] = {}
         self.job: Job = make_job(job, lambda point, round_index: None)
-        self.address = "127.0.0.1:0"
+        self.address = forge.reserve_address()
         self._on_hub: dict[str, Any] = {}
         if hosts is not None:
             self.address = f"{HUB_ADDRESS}:{PORT}"
