@@ -19,8 +19,9 @@ from processes import Cluster
 from programs import make_job
 from test_scenarios import ROUND_S, RUN, simulated
 
+from gossamer.comm.context import Outgoing, Transfer
 from gossamer.errors import RunFailed
-from gossamer.members.context import WorkerContext
+from gossamer.members.context import WorkerContext, _Unsent
 from gossamer.members.membership import Membership
 from gossamer.methods import DiLoCo
 from gossamer.sim.compute import Timing
@@ -162,6 +163,20 @@ def test_of_two_simulated_workers_the_one_that_is_never_heard_leaves(
 ) -> None:
     peer = FaultyPeer(faulty, "an earlier round", 2, math.inf)
     FaultCase(0, DiLoCo(inner_steps=2), 2, 10, 4.0, latency_s, Faults(), (), peer).verify()
+
+
+def test_simulated_workers_whose_first_messages_vanish_do_not_wait_for_each_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As between processes, if a link is out before they wait: each looks late to the other."""
+    dispatch, undisturbed = WorkerContext.dispatch, simulated(Faults(), rounds=4)
+
+    def vanishing(ctx: WorkerContext, message: Outgoing) -> Transfer:
+        is_lost = first_attempt_of(2)(message.tag) and message.tag.phase == 0
+        return _Unsent(message.dst) if is_lost else dispatch(ctx, message)
+
+    monkeypatch.setattr(WorkerContext, "dispatch", vanishing)
+    assert torch.equal(simulated(Faults(), rounds=4).parameters, undisturbed.parameters)
 
 
 def test_a_method_that_returns_early_has_not_finished_between_processes(cluster: Start) -> None:

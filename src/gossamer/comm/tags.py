@@ -14,6 +14,9 @@ STATE_KINDS = ("join", "start")
 RENEWAL = 1 << 30
 """The phase of an empty message: its sender is still receiving the payload of an average."""
 
+PRESENCE = RENEWAL + 1
+"""The phase of an empty message: its sender has come to an average, and waits for the receiver."""
+
 
 @dataclass(frozen=True, slots=True)
 class Members:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import itertools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -28,7 +29,7 @@ from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Tr
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.mailbox import LOOKS, Average, Key
-from gossamer.comm.tags import RENEWAL, Members, Tag
+from gossamer.comm.tags import PRESENCE, RENEWAL, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
@@ -279,11 +280,16 @@ class WorkerContext(Outlet, Mail):
     def averaging(
         self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
     ) -> AbstractContextManager[None]:
-        def notify(number: int, senders: list[int]) -> None:
-            renewal, empty = tag._replace(phase=RENEWAL, part=number), torch.empty(0)
+        parts = itertools.count()
+
+        def tell(phase: int) -> None:
+            own = tag._replace(phase=phase, part=next(parts))
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):
-                    self._carrier.dispatch(Outgoing(peer, renewal, empty, CONTROL))
+                    self._carrier.dispatch(Outgoing(peer, own, torch.empty(0), CONTROL))
+
+        def notify(number: int, senders: list[int]) -> None:
+            tell(RENEWAL)
             if number > LOOKS:
                 self.warn_once(
                     "slow average",
@@ -295,6 +301,7 @@ class WorkerContext(Outlet, Mail):
             # Counted twice: a worker whose labels are wrong waits too, but has heard the others.
             self.progress.note_in_vain(*key, 2 * waited_s)
             self._note_repeats()
+            tell(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
 
         return self._carrier.averaging(
             Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)

@@ -61,8 +61,8 @@ class SimCarrier(Transport, Mail):
 
     def dispatch(self, message: Outgoing) -> SimMessage:
         num_bytes = self.weight(message)
-        # A donor's transfers and renewals are background work, in no order with the method's.
-        if message.tag.kind != "join" and message.tag.phase != RENEWAL:
+        # A donor's transfers and empty messages are in no order with the method's own.
+        if message.tag.kind != "join" and message.tag.phase < RENEWAL:
             self._note(self._place, "send", message.dst, message.tag, num_bytes)
         return self._post.send(self._place, message, num_bytes)
 
