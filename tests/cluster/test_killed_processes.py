@@ -542,7 +542,8 @@ def test_a_run_that_was_killed_goes_on_from_checkpoints_bit_for_bit(
     run.workers[0].wait("held", point="saving")
     saved = sorted(path.name for path in (run.folder / "worker-000").glob("round-*"))
     assert saved == ["round-000001", "round-000002", "round-000003"]
-    for process in (*run.workers.values(), run.coordinator):
+    # The held one last: otherwise the other may train on alone before it is killed too.
+    for process in (run.coordinator, run.workers[1], run.workers[0]):
         process.kill()
     run.start_coordinator()
     run.start_all()
