@@ -283,6 +283,7 @@ class WorkerContext(Outlet, Mail):
         parts = itertools.count()
 
         def tell(phase: int) -> None:
+            # Not by `dispatch`: these depend on timing, and belong in no ledger or replay.
             own = tag._replace(phase=phase, part=next(parts))
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):

@@ -10,7 +10,7 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.mailbox import Average, Mailbox
-from gossamer.comm.tags import RENEWAL, Tag
+from gossamer.comm.tags import PRESENCE, RENEWAL, Tag
 from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
 from gossamer.sim.letters import SimLetters
@@ -62,7 +62,7 @@ class SimCarrier(Transport, Mail):
     def dispatch(self, message: Outgoing) -> SimMessage:
         num_bytes = self.weight(message)
         # A donor's transfers and empty messages are in no order with the method's own.
-        if message.tag.kind != "join" and message.tag.phase < RENEWAL:
+        if message.tag.kind != "join" and message.tag.phase not in (RENEWAL, PRESENCE):
             self._note(self._place, "send", message.dst, message.tag, num_bytes)
         return self._post.send(self._place, message, num_bytes)
 
