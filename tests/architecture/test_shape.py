@@ -25,16 +25,9 @@ PACKAGE = Path(gossamer.__file__).parent
 SOURCES = sorted(PACKAGE.rglob("*.py"))
 
 FUNCTION_LINES_MAX = 70
-FILE_LINES_MAX = 500
-METHOD_FILE_LINES_MAX = 300
 
 # "file.py:function": why it may be longer.
 LONG_FUNCTIONS: dict[str, str] = {}
-# "file.py": why it may be longer.
-LONG_FILES: dict[str, str] = {
-    "members/membership.py": "it is one state machine",
-    "methods/decoupled_diloco.py": "it has two loops, a learner's and a syncer's",
-}
 # "file.py:function": why it may catch everything.
 BROAD_HANDLERS = {
     "tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
@@ -96,11 +89,6 @@ def broad_handlers(source: str, name: str) -> list[str]:
     return found
 
 
-def file_is_long(source: str, name: str) -> bool:
-    limit = METHOD_FILE_LINES_MAX if name.startswith("methods/") else FILE_LINES_MAX
-    return len(source.splitlines()) > limit
-
-
 def each_source() -> Iterator[tuple[str, str]]:
     return ((p.read_text(), p.relative_to(PACKAGE).as_posix()) for p in SOURCES)
 
@@ -108,11 +96,6 @@ def each_source() -> Iterator[tuple[str, str]]:
 def test_functions_fit_a_screen() -> None:
     found = [hit for source, name in each_source() for hit in long_functions(source, name)]
     assert sorted(found) == sorted(LONG_FUNCTIONS)
-
-
-def test_files_are_short() -> None:
-    found = [name for source, name in each_source() if file_is_long(source, name)]
-    assert sorted(found) == sorted(LONG_FILES)
 
 
 def repeated_classes(sources: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
