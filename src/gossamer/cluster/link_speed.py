@@ -62,7 +62,7 @@ async def _ping(transport: Transport, peer: int, first: int) -> float:
     loop, trips = asyncio.get_running_loop(), list[float]()
     for step in range(first, first + _PINGS):
         began_s = loop.time()
-        transport.send(peer, Tag("ping", 0, step), torch.zeros(1), traffic=CONTROL)
+        transport.send(peer, Tag("ping", 0, step), torch.zeros(1, device="cpu"), traffic=CONTROL)
         await transport.recv(peer, Tag("pong", 0, step), _ANSWER_S)
         trips.append(loop.time() - began_s)
     return min(trips) / 2
@@ -71,7 +71,7 @@ async def _ping(transport: Transport, peer: int, first: int) -> float:
 async def _answer_pings(transport: Transport, peer: int, first: int) -> None:
     for step in range(first, first + _PINGS):
         await transport.recv(peer, Tag("ping", 0, step), _ANSWER_S)
-        transport.send(peer, Tag("pong", 0, step), torch.zeros(1), traffic=CONTROL)
+        transport.send(peer, Tag("pong", 0, step), torch.zeros(1, device="cpu"), traffic=CONTROL)
 
 
 async def _send(transport: Transport, peer: int, first: int, seconds: float) -> float:
@@ -83,7 +83,7 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
     loop, size, step = asyncio.get_running_loop(), _FIRST_BYTES, first
     earlier = (0, 0.0)
     # Links that compress would be too fast for zeros.
-    noise = torch.randint(0, 256, (_FIRST_BYTES,), dtype=torch.uint8)
+    noise = torch.randint(0, 256, (_FIRST_BYTES,), dtype=torch.uint8, device="cpu")
     while True:
         payload = noise.repeat(size // _FIRST_BYTES)
         began_s = loop.time()
@@ -95,7 +95,7 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
         earlier = (size, took_s)
         growth = min(max(1.25 * seconds / took_s, 2.0), _GROWTH_MAX)
         size = min(round(size * growth / _FIRST_BYTES) * _FIRST_BYTES, _BYTES_MAX)
-    await transport.send(peer, Tag("bulk", 0, step), torch.zeros(1, dtype=torch.uint8)).delivered()
+    await transport.send(peer, Tag("bulk", 0, step), noise.new_zeros(1)).delivered()
     more, longer_s = size - earlier[0], took_s - earlier[1]
     return more / longer_s if longer_s > took_s / 4 else size / took_s
 

@@ -393,7 +393,7 @@ class OwnModel:
             first: the sample before the steps.
         """
         now = self.values.sample_of_copies()
-        mean = torch.tensor(self.site.sum(now.tolist()), dtype=now.dtype) / self.site.size
+        mean = now.new_tensor(self.site.sum(now.tolist())) / self.site.size
         apart, change = (float(torch.linalg.vector_norm(now - other)) for other in (mean, first))
         if self.site.sum([apart > APART * change])[0]:
             raise ConfigError(

@@ -146,7 +146,7 @@ class OwnOptimizer:
         named: dict[str, Any] = {}
         trained = self._trained()
         for name, shape, dtype in forms_of(tensors) if forms is None else forms:
-            value = tensors.get(name, torch.empty(0, dtype=getattr(torch, dtype)))
+            value = tensors.get(name, torch.empty(0, dtype=getattr(torch, dtype), device="cpu"))
             value = value.clone() if copy else value
             number, of, _ = _parts(name)
             like = trained[number].get(of) if number < len(trained) else None

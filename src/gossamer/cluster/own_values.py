@@ -45,9 +45,11 @@ class OwnValues:
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
         self._share = site.share(self.layout.numel)
-        self.flat = torch.empty(self._share.stop - self._share.start, dtype=self.layout.dtype)
-        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype)
-        self.integers = torch.empty(self._buffers.num_integers, dtype=torch.int64)
+        self.flat = torch.empty(
+            self._share.stop - self._share.start, dtype=self.layout.dtype, device="cpu"
+        )
+        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device="cpu")
+        self.integers = torch.empty(self._buffers.num_integers, dtype=torch.int64, device="cpu")
         self.read()
         for own, _, flat in self._parameters():
             is_whole = flat.numel() == own.numel() and not hasattr(own, "to_local")

@@ -139,8 +139,12 @@ class Probe:
                 self._tell(f"turn {turn + 1} of {len(schedule)}: pairs {', '.join(pairs)}")
                 await self._turn(turn, partners, measured)
             for i in others:
-                result = torch.tensor([measured.latencies, measured.rates], dtype=torch.float64)
-                self._send(i, "turn", len(schedule), torch.tensor([], dtype=torch.int64))
+                result = torch.tensor(
+                    [measured.latencies, measured.rates], dtype=torch.float64, device="cpu"
+                )
+                self._send(
+                    i, "turn", len(schedule), torch.tensor([], dtype=torch.int64, device="cpu")
+                )
                 self._send(i, "result", 0, result)
             await self._transport.settled()
             return measured
@@ -163,7 +167,7 @@ class Probe:
 
     async def _turn(self, turn: int, partners: list[int], measured: MeasuredLinks) -> None:
         for i in range(1, len(partners)):
-            self._send(i, "turn", turn, torch.tensor(partners, dtype=torch.int64))
+            self._send(i, "turn", turn, torch.tensor(partners, dtype=torch.int64, device="cpu"))
         reports = await asyncio.gather(
             self._measure(turn, partners[0]),
             *(self._report(i, turn) for i in range(1, len(partners))),
@@ -256,14 +260,16 @@ class Probe:
 
     async def _measure(self, turn: int, partner: int) -> Tensor:
         """Return (latency, rate) to the partner; zeros where nothing gets through."""
-        found = torch.zeros(2, dtype=torch.float64)
+        found = torch.zeros(2, dtype=torch.float64, device="cpu")
         if partner != _NOWHERE:
             with contextlib.suppress(CommError, TimeoutError):
                 async with asyncio.timeout(_TURN_S * 2 / 3):
                     speed = await measure_link(
                         self._transport, self.worker, partner, turn=turn, seconds=self._seconds
                     )
-                found = torch.tensor([speed.latency_s, speed.rate], dtype=torch.float64)
+                found = torch.tensor(
+                    [speed.latency_s, speed.rate], dtype=torch.float64, device="cpu"
+                )
         return found
 
     def _send(self, worker: int, kind: str, step: int, payload: Any) -> None:
@@ -271,7 +277,7 @@ class Probe:
 
 
 def _as_bytes(text: str) -> Tensor:
-    return torch.tensor(list(text.encode()), dtype=torch.uint8)
+    return torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
 
 
 def _as_text(payload: Tensor) -> str:

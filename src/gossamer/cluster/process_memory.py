@@ -49,6 +49,6 @@ def returned_memory(num_bytes: int) -> Tensor:
     took. Raises `OSError` or `RuntimeError` where there is none.
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
-        return torch.empty(num_bytes, dtype=torch.uint8)
+        return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
     block = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     return torch.frombuffer(block, dtype=torch.uint8)

@@ -118,9 +118,9 @@ class GroupSite:
 
     def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if not self.speaks:
-            length = torch.empty(1, dtype=torch.int64)
+            length = torch.empty(1, dtype=torch.int64, device="cpu")
             self._share_out(length)
-            text = torch.empty(int(length), dtype=torch.uint8)
+            text = torch.empty(int(length), dtype=torch.uint8, device="cpu")
             self._share_out(text)
             told = json.loads(bytes(text.tolist()))
             if (error := raisable(told["error"])) is not None:
@@ -133,14 +133,14 @@ class GroupSite:
             value, failure = {}, error
         told = {"value": value, "error": None if failure is None else described(failure)}
         text = torch.frombuffer(bytearray(json.dumps(told).encode()), dtype=torch.uint8)
-        self._share_out(torch.tensor([len(text)]))
+        self._share_out(torch.tensor([len(text)], device="cpu"))
         self._share_out(text)
         if failure is not None:
             raise failure
         return value
 
     def sum(self, values: Sequence[float]) -> list[float]:
-        total = torch.tensor(values, dtype=torch.float64)
+        total = torch.tensor(values, dtype=torch.float64, device="cpu")
         with self._alive():
             dist.all_reduce(total, group=self._control)
         return total.tolist()

@@ -99,7 +99,7 @@ class Aside:
     def read(self, index: int) -> Tensor:
         """Return a tensor in newly allocated memory. Raises `OSError`."""
         shape, dtype, place = self._about[index]
-        tensor = torch.empty(shape, dtype=dtype)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
         memory = raw_bytes(tensor).numpy().data
         while memory:
             count = os.preadv(self._handle, [memory], place)

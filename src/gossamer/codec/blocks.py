@@ -135,7 +135,7 @@ class IntegerCodec(BlockCodec):
         return codes.clamp_(0, self._top).to(torch.uint8)
 
     def levels(self) -> Tensor:
-        codes = torch.arange(1 << self.bits)
+        codes = torch.arange(1 << self.bits, device="cpu")
         if not self._has_zero:
             return (2 * codes - self._top).float()
         return torch.where(codes <= self._top, codes, codes - (1 << self.bits)).float()
@@ -166,7 +166,9 @@ class E3M0Codec(BlockCodec):
         return (codes | (torch.signbit(units).int() << 3)).to(torch.uint8)
 
     def levels(self) -> Tensor:
-        positive = torch.cat([torch.zeros(1), torch.exp2(torch.arange(-6.0, 1.0))])
+        positive = torch.cat(
+            [torch.zeros(1, device="cpu"), torch.exp2(torch.arange(-6.0, 1.0, device="cpu"))]
+        )
         return torch.cat([positive, -positive])
 
     def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:

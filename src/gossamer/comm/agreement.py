@@ -72,7 +72,7 @@ def ballot_of(
         digests = [NO if checksums is None else digest_of(digests)]
     if flag is not None:
         digests.append(_RAISED if flag.is_set else 0)
-    return torch.tensor(digests, dtype=BALLOT)
+    return torch.tensor(digests, dtype=BALLOT, device="cpu")
 
 
 class Vote:
@@ -83,7 +83,7 @@ class Vote:
 
     def __init__(self, ballot: Tensor, attempt: int) -> None:
         self._length, self._stamp = len(ballot), [attempt] if attempt else []
-        self.payload = torch.tensor(ballot.tolist() + self._stamp, dtype=BALLOT)
+        self.payload = torch.tensor(ballot.tolist() + self._stamp, dtype=BALLOT, device="cpu")
         self._form = AS_IS.of(self.payload)
 
     def read(self, payload: Tensor) -> Tensor:

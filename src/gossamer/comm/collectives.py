@@ -459,7 +459,9 @@ async def _agree_on_survivors(
 
     A worker that has received none is left out itself: otherwise it would leave out all others.
     """
-    mine = torch.tensor([worker in contributions for worker in workers], dtype=torch.uint8)
+    mine = torch.tensor(
+        [worker in contributions for worker in workers], dtype=torch.uint8, device="cpu"
+    )
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)

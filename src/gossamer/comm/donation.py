@@ -199,7 +199,7 @@ async def accept(
 
 def _as_bytes(text: str) -> Tensor:
     """Return a text as a payload [bytes]."""
-    return torch.tensor(list(text.encode()), dtype=torch.uint8)
+    return torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
 
 
 def _read_header(head: Tensor, donor: int) -> tuple[dict[str, Any], list[Item]]:
@@ -287,7 +287,7 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
     except (KeyError, TypeError, ValueError) as error:
         raise PayloadCorrupt(f"worker {first} has sent no start: {error!r}") from None
     wants = model == replica.model and theirs != own
-    answer = torch.tensor([wants], dtype=torch.uint8)
+    answer = torch.tensor([wants], dtype=torch.uint8, device="cpu")
     await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
     check_model(model, replica.model, f"worker {first}")
     for part, tensor in enumerate(tensors if wants else ()):

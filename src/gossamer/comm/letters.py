@@ -33,7 +33,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import ConfigError, PayloadCorrupt
 
-NOTHING = torch.zeros(1, dtype=torch.uint8)
+NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
 """The payload of letters whose note says everything."""
 
 COUNTS = range(2**63)  # what the numbers of a note usually are

@@ -122,7 +122,7 @@ class News:
             self.note(worker, mine._replace(exchange_s=(mine.exchange_s + seconds) / 2))
 
     def _payload(self) -> Tensor:
-        return torch.tensor(self._numbers, dtype=torch.float64)
+        return torch.tensor(self._numbers, dtype=torch.float64, device="cpu")
 
     def _merge(self, theirs: Tensor) -> None:
         """Take over the rows that are newer."""

@@ -281,9 +281,9 @@ class ByLearner(ByFragment):
             return
         if any(tokens):
             self._take_step(part, merged.payload)
-            is_in = torch.tensor(tokens) > 0
+            is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step
-            state.merged_tokens[p, is_in] = torch.tensor(tokens)[is_in]
+            state.merged_tokens[p, is_in] = torch.tensor(tokens, device="cpu")[is_in]
             self._marks.pop(p, None)
         self._tell(part, merged.step)
 
@@ -322,7 +322,7 @@ class ByLearner(ByFragment):
         scatter(state.point, part.slices, point)
         scatter(state.momentum, part.slices, momentum)
         state.versions[p] = whole.step
-        state.merged_in[p] = torch.tensor(whole.note[:learners])
-        state.merged_tokens[p] = torch.tensor(whole.note[learners:])
+        state.merged_in[p] = torch.tensor(whole.note[:learners], device="cpu")
+        state.merged_tokens[p] = torch.tensor(whole.note[learners:], device="cpu")
         self._marks.pop(p, None)
         self._tell(part, whole.step)

@@ -287,7 +287,9 @@ class WorkerContext(Outlet, Mail):
             own = tag._replace(phase=phase, part=next(parts))
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):
-                    self._carrier.dispatch(Outgoing(peer, own, torch.empty(0), CONTROL))
+                    self._carrier.dispatch(
+                        Outgoing(peer, own, torch.empty(0, device="cpu"), CONTROL)
+                    )
 
         def notify(number: int, senders: list[int]) -> None:
             tell(RENEWAL)

@@ -268,7 +268,7 @@ class DecoupledDiLoCo(Method):
         return self.quorum == ctx.num_workers > 1
 
     def init(self, replica: Replica) -> LearnerState:
-        zeros = torch.zeros(len(self.cut(replica.layout)), dtype=torch.int64)
+        zeros = torch.zeros(len(self.cut(replica.layout)), dtype=torch.int64, device="cpu")
         return LearnerState(
             anchor=replica.parameters.clone(),
             steps=zeros.clone(),
@@ -300,9 +300,9 @@ class DecoupledDiLoCo(Method):
         return SyncerState(
             point=start.clone(),
             momentum=start.new_zeros(start.shape),
-            versions=torch.zeros(count, dtype=torch.int64),
-            merged_in=torch.zeros(count, num_workers, dtype=torch.int64),
-            merged_tokens=torch.zeros(count, num_workers, dtype=torch.int64),
+            versions=torch.zeros(count, dtype=torch.int64, device="cpu"),
+            merged_in=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
+            merged_tokens=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
         )
 
     def syncer_parts(

@@ -27,7 +27,7 @@ class Shapes:
         return loss
 
     def train_batch(self, worker: int, step: int) -> Tensor:
-        return torch.zeros(1, _WIDTH)
+        return torch.zeros(1, _WIDTH, device="cpu")
 
     def eval_batches(self) -> list[Tensor]:
         return []

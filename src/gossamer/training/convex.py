@@ -173,7 +173,9 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         self.asymmetry, self.noise, self.multiplicative = asymmetry, noise, multiplicative
         self.curvature = power_law(num_parameters, power)  # h, fp64 [N]
         sizes = power_law(num_parameters, decay)
-        coins = torch.randint(2, (num_parameters,), generator=torch_stream(seed, "signs"))
+        coins = torch.randint(
+            2, (num_parameters,), generator=torch_stream(seed, "signs"), device="cpu"
+        )
         self.optimum = radius * sizes / sizes.norm() * (2 * coins - 1)
         self.optimal_loss = 0.0
         self.smoothness = 1.0
@@ -187,9 +189,9 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         """Scales and shifts of the block's steps, each [BLOCK_STEPS, N]."""
         source = torch_stream(seed, "noise", worker, block)
         shape = (BLOCK_STEPS, self.batch_size, self.num_parameters)
-        coins = torch.randint(2, shape, generator=source).to(self.dtype)
+        coins = torch.randint(2, shape, generator=source, device="cpu").to(self.dtype)
         scales = 1 + self.multiplicative * (2 * coins - 1).mean(1)
-        shifts = torch.randn(shape, generator=source, dtype=self.dtype).mean(1)
+        shifts = torch.randn(shape, generator=source, dtype=self.dtype, device="cpu").mean(1)
         return scales, shifts * self._deviations
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
@@ -212,7 +214,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
 
     def eval_batches(self) -> list[tuple[Tensor, Tensor]]:
         """No noise: the loss is the excess loss."""
-        ones = torch.ones(self.num_parameters, dtype=self.dtype)
+        ones = torch.ones(self.num_parameters, dtype=self.dtype, device="cpu")
         return [(ones, torch.zeros_like(ones))]
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, Tensor]) -> Tensor:
@@ -241,7 +243,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
 
 def power_law(length: int, power: float) -> Tensor:
     """i^-power for i = 1 .. length, fp64."""
-    return torch.arange(1, length + 1, dtype=torch.float64) ** -power
+    return torch.arange(1, length + 1, dtype=torch.float64, device="cpu") ** -power
 
 
 def check_not_negative(values: Mapping[str, float]) -> None:

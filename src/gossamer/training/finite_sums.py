@@ -57,9 +57,9 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
         scales = power_law(num_parameters, power).sqrt()
         source = torch_stream(seed, "features")
         shape = (num_samples, num_parameters)
-        self.rows = torch.randn(shape, generator=source, dtype=torch.float64) * scales
+        self.rows = torch.randn(shape, generator=source, dtype=torch.float64, device="cpu") * scales
         source = torch_stream(seed, "planted weights")
-        planted = torch.randn(num_parameters, generator=source, dtype=torch.float64)
+        planted = torch.randn(num_parameters, generator=source, dtype=torch.float64, device="cpu")
         self.planted = planted / math.sqrt(num_parameters)
         self.targets = self._draw_targets(self.rows @ self.planted)
         self._cast = (self.rows.to(dtype), self.targets.to(dtype))
@@ -99,6 +99,7 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
             self.num_samples,
             (BLOCK_STEPS, self.batch_size),
             generator=torch_stream(seed, "samples", worker, block),
+            device="cpu",
         )
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
@@ -184,7 +185,7 @@ class LeastSquares(FiniteSum):
 
     def _draw_targets(self, clean: Tensor) -> Tensor:
         source = torch_stream(self.seed, "label noise")
-        noise = torch.randn(clean.shape, generator=source, dtype=torch.float64)
+        noise = torch.randn(clean.shape, generator=source, dtype=torch.float64, device="cpu")
         return clean + self.label_noise * noise
 
     def _sample_losses(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -198,7 +199,8 @@ class LeastSquares(FiniteSum):
 
     def _find_optimum(self) -> Tensor:
         hessian = self.rows.T @ self.rows / self.num_samples
-        self._hessian = hessian + self.ridge * torch.eye(self.num_parameters, dtype=torch.float64)
+        identity = torch.eye(self.num_parameters, dtype=torch.float64, device="cpu")
+        self._hessian = hessian + self.ridge * identity
         slope = self.rows.T @ self.targets / self.num_samples
         optimum: Tensor = torch.linalg.solve(self._hessian, slope)
         return optimum
@@ -255,7 +257,7 @@ class LogisticRegression(FiniteSum):
     def _draw_targets(self, clean: Tensor) -> Tensor:
         spread = float((self.planted**2 * power_law(self.num_parameters, self.power)).sum().sqrt())
         source = torch_stream(self.seed, "label noise")
-        draws = torch.rand(clean.shape, generator=source, dtype=torch.float64)
+        draws = torch.rand(clean.shape, generator=source, dtype=torch.float64, device="cpu")
         surety = torch.sigmoid(clean * (self.scale / spread))
         return torch.where(draws < surety, 1.0, -1.0).to(torch.float64)
 
@@ -269,8 +271,8 @@ class LogisticRegression(FiniteSum):
         return 0.25
 
     def _find_optimum(self) -> Tensor:
-        point = torch.zeros(self.num_parameters, dtype=torch.float64)
-        identity = torch.eye(self.num_parameters, dtype=torch.float64)
+        point = torch.zeros(self.num_parameters, dtype=torch.float64, device="cpu")
+        identity = torch.eye(self.num_parameters, dtype=torch.float64, device="cpu")
         best, best_norm = point, math.inf
         for _ in range(_NEWTON_STEPS_MAX):
             gradient = self.full_gradient(point)

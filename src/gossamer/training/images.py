@@ -70,7 +70,7 @@ class PixelSource:
         counts = torch.stack([torch.bincount(c.flatten(), minlength=256)
                               for c in reference.transpose(0, 1)]).double()  # fmt: skip
         shares = counts / counts.sum(1, keepdim=True)  # exact: no sum over pixels is rounded
-        values = torch.arange(256, dtype=torch.float64)
+        values = torch.arange(256, dtype=torch.float64, device="cpu")
         means = shares @ values
         deviations = ((values - means[:, None]) ** 2 * shares).sum(1).sqrt()
         deviations[deviations == 0] = 1.0  # a channel of one colour
@@ -145,7 +145,7 @@ class DatasetSource:
         known = getattr(self._dataset, "targets", None)
         if not isinstance(known, Tensor | list | tuple | np.ndarray) or len(known) != count:
             known = [self._item(index)[1] for index in range(count)]
-        labels = torch.as_tensor(np.asarray(known))
+        labels = torch.as_tensor(np.asarray(known), device="cpu")
         if labels.ndim != 1 or labels.is_floating_point() or labels.min() < 0:
             raise ConfigError(f"{self._name}: classes must be whole numbers from 0")
         return labels.to(torch.int64)
@@ -308,12 +308,16 @@ class ImageTask:
         num_batches = -(-count // EVAL_BATCH_MAX)
         for index in range(num_batches):
             first, stop = count * index // num_batches, count * (index + 1) // num_batches
-            yield self._held_out(torch.arange(first, stop), (stop - first) * num_batches / count)
+            yield self._held_out(
+                torch.arange(first, stop, device="cpu"), (stop - first) * num_batches / count
+            )
 
     def probe_batch(self) -> ImageBatch:
         """`probe_samples` held-out images, evenly spread."""
         count, wanted = len(self.test.labels), self.probe_samples
-        return self._held_out(torch.tensor([i * count // wanted for i in range(wanted)]), 1.0)
+        return self._held_out(
+            torch.tensor([i * count // wanted for i in range(wanted)], device="cpu"), 1.0
+        )
 
     def _held_out(self, indices: Tensor, weight: float) -> ImageBatch:
         return ImageBatch(self.test.take(indices), self.test.labels[indices], weight)

@@ -172,7 +172,7 @@ def _moments_per_value(training: Training) -> float:
     """Return how many numbers the inner optimizer keeps for each parameter: it is tried out."""
     side = 64
     layout = ParameterLayout((Slot("probe", (side, side), 0, torch.float32, decay=True),))
-    parameters, gradient = torch.zeros(side**2), torch.zeros(side**2)
+    parameters, gradient = torch.zeros(side**2, device="cpu"), torch.zeros(side**2, device="cpu")
     optimizer = InnerOptimizer(
         parameters, gradient, side**2, training, layout=layout, hidden=("probe",)
     )

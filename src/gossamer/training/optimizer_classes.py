@@ -53,7 +53,7 @@ def own_optimizer(
 def check_optimizer(name: str, weight_decay: float) -> None:
     """Raise `ConfigError` unless `name` is an optimizer that a run can have."""
     if is_own(name):
-        probe = nn.Parameter(torch.zeros(2, 2))
+        probe = nn.Parameter(torch.zeros(2, 2, device="cpu"))
         own_optimizer(name, [{"params": [probe], "weight_decay": weight_decay}], 1e-3)
     elif name not in NAMED:
         raise ConfigError(

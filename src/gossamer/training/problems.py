@@ -57,12 +57,15 @@ class Quadratic:
         self.num_parameters, self.num_workers, self.seed = num_parameters, num_workers, seed
         self.noise, self.dtype = noise, dtype
         generator = torch_stream(seed, "optimum")
-        shifts = torch.randn(num_workers, num_parameters, generator=generator, dtype=dtype)
+        shifts = torch.randn(
+            num_workers, num_parameters, generator=generator, dtype=dtype, device="cpu"
+        )
         shifts = heterogeneity * (shifts - shifts.mean(0))
-        self.optimum = torch.randn(num_parameters, generator=generator, dtype=dtype)  # c, [N]
+        # c, [N]
+        self.optimum = torch.randn(num_parameters, generator=generator, dtype=dtype, device="cpu")
         self.optima = self.optimum + shifts  # c_m, [M, N]
         exponents = torch.rand(
-            num_parameters, generator=torch_stream(seed, "curvature"), dtype=dtype
+            num_parameters, generator=torch_stream(seed, "curvature"), dtype=dtype, device="cpu"
         )
         self.curvature = condition ** (-exponents)  # the diagonal of A, [N]
 
@@ -77,9 +80,11 @@ class Quadratic:
     def noise_at(self, worker: int, step: int) -> Tensor:
         """Return the noise that is added to the gradient of a worker's step, [N]."""
         if self.noise == 0:
-            return torch.zeros(self.num_parameters, dtype=self.dtype)
+            return torch.zeros(self.num_parameters, dtype=self.dtype, device="cpu")
         generator = torch_stream(self.seed, "noise", worker, step)
-        values = torch.randn(self.num_parameters, generator=generator, dtype=self.dtype)
+        values = torch.randn(
+            self.num_parameters, generator=generator, dtype=self.dtype, device="cpu"
+        )
         return self.noise * values
 
     def eval_batches(self) -> list[tuple[Tensor, Tensor]]:
@@ -136,11 +141,13 @@ class PureNoise:
     def train_batch(self, worker: int, step: int) -> Tensor:
         """The gradient of this worker's step, [N]."""
         generator = torch_stream(self.seed, "noise", worker, step)
-        return self.sigma * torch.randn(self.num_parameters, generator=generator, dtype=self.dtype)
+        return self.sigma * torch.randn(
+            self.num_parameters, generator=generator, dtype=self.dtype, device="cpu"
+        )
 
     def eval_batches(self) -> list[Tensor]:
         """One batch of zeros: the loss is zero everywhere."""
-        return [torch.zeros(self.num_parameters, dtype=self.dtype)]
+        return [torch.zeros(self.num_parameters, dtype=self.dtype, device="cpu")]
 
     def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
         """<noise, w>, whose gradient is the noise."""
@@ -180,8 +187,12 @@ class TinyMLP:
         self.sizes = (num_inputs, num_hidden, num_outputs)
         self.batch_size, self.seed, self.noise, self.dtype = batch_size, seed, noise, dtype
         generator = torch_stream(seed, "teacher")
-        self.inner = torch.randn(num_inputs, num_hidden, generator=generator, dtype=dtype)
-        self.outer = torch.randn(num_hidden, num_outputs, generator=generator, dtype=dtype)
+        self.inner = torch.randn(
+            num_inputs, num_hidden, generator=generator, dtype=dtype, device="cpu"
+        )
+        self.outer = torch.randn(
+            num_hidden, num_outputs, generator=generator, dtype=dtype, device="cpu"
+        )
         self.outer /= num_hidden**0.5
 
     @property
@@ -222,9 +233,11 @@ class TinyMLP:
         return logits.float()
 
     def _samples(self, count: int, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-        inputs = torch.randn(count, self.sizes[0], generator=generator, dtype=self.dtype)
+        inputs = torch.randn(
+            count, self.sizes[0], generator=generator, dtype=self.dtype, device="cpu"
+        )
         clean = torch.tanh(inputs @ self.inner) @ self.outer
-        errors = torch.randn(clean.shape, generator=generator, dtype=self.dtype)
+        errors = torch.randn(clean.shape, generator=generator, dtype=self.dtype, device="cpu")
         return inputs, clean + self.noise * errors
 
 

@@ -204,7 +204,8 @@ class AsyncDiLoCo(Method):
         parameters.copy_(answer.payload)
 
     def init_syncer(self, replica: Replica, num_workers: int) -> AsyncServerState:
-        start, numbers = replica.parameters, torch.zeros(num_workers, dtype=torch.int64)
+        start = replica.parameters
+        numbers = torch.zeros(num_workers, dtype=torch.int64, device="cpu")
         return AsyncServerState(
             point=start.clone(),
             momentum=start.new_zeros(start.shape),
