@@ -1,6 +1,7 @@
 """Checkpoint folders: named by a number, such as `round-000012`, and covered by checksums.
 
 `state.json` is written last, and ends in a checksum of itself. It holds those of the other files.
+In every release it is a JSON object with a `schema_version`, which is read before the checksum.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import os
 import shutil
 import weakref
 import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.migrations.checkpoints import read_unsealed
 
 STATE = "state.json"
 _CHECKSUM = b', "checksum": '  # and eight hexadecimal digits
@@ -41,11 +43,33 @@ def _numbered(root: Path, stem: str) -> list[tuple[int, Path]]:
     return sorted((int(n), path) for n, path in names if n.isascii() and n.isdigit())
 
 
-def newest_whole(root: Path) -> Path | None:
+def check_version(place: object, state: bytes, known: Collection[int]) -> None:
+    """Raise `UnknownVersion` if `state`, the `state.json` of `place`, names another version."""
+    try:
+        document = json.loads(state)
+    except ValueError:  # damaged: `read_sealed` says so
+        return
+    if isinstance(document, dict) and document.get("schema_version") not in [None, *known]:
+        raise UnknownVersion.of(place, document["schema_version"], known)
+
+
+def check_versions(folders: Collection[Path], known: Collection[int]) -> None:
+    """Raise `UnknownVersion` if one of these checkpoints has a version that is not `known`.
+
+    Call this before any is called damaged or removed: another version may have other checksums.
+    """
+    for folder in folders:
+        with suppress(OSError):  # damaged: `read_sealed` says so
+            check_version(folder, (folder / STATE).read_bytes(), known)
+
+
+def newest_whole(root: Path, versions: Collection[int]) -> Path | None:
     """Return the newest checkpoint in `root` that is not damaged; None where there is none at all.
 
-    Damaged ones are warned of. Raises `CheckpointError` where all are.
+    Damaged ones are warned of. Raises `CheckpointError` where all are, and `UnknownVersion` where
+    one has none of these `versions`.
     """
+    check_versions(complete(root).values(), versions)
     newest_error: CheckpointError | None = None
     for folder in reversed(complete(root).values()):
         try:
@@ -85,8 +109,11 @@ def read_sealed(folder: Path) -> dict[str, Any]:
     """
     path = folder / STATE
     try:
-        text, _, checksum = path.read_bytes().rpartition(_CHECKSUM)
+        whole = path.read_bytes()
+        text, _, checksum = whole.rpartition(_CHECKSUM)
         if checksum != b'"%08x"}' % zlib.crc32(text):
+            if (unsealed := read_unsealed(folder, whole)) is not None:
+                return unsealed
             raise CheckpointError(f"{path} is damaged: its checksum is wrong or missing")
         document: dict[str, Any] = json.loads(text + b"}")
         for name, expected in document.pop("files").items():

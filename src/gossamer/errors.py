@@ -4,6 +4,7 @@ GossamerError
 ├── ConfigError (ValueError)      the user's mistake, found before a run (exit 2)
 │   └── JoinRefused               a coordinator refuses a process (in cluster.control)
 ├── CheckpointError               a checkpoint is missing, damaged or of another run
+│   └── UnknownVersion            a file that another release wrote; also a ConfigError
 ├── NonFiniteError                a loss, gradient or parameter became NaN or infinite
 ├── EncodingError                 values that a codec cannot hold, or a payload that is not its own
 ├── CommError                     a peer or a link failed; the method decides how to continue
@@ -44,6 +45,19 @@ class ConfigError(GossamerError, ValueError):
 
 class CheckpointError(GossamerError):
     """A checkpoint is missing, damaged, or belongs to another run."""
+
+
+class UnknownVersion(CheckpointError, ConfigError):
+    """A stored file whose format this release cannot read. It is not damaged, and must be kept."""
+
+    @classmethod
+    def of(cls, place: object, found: object, known: Iterable[int]) -> UnknownVersion:
+        """Return the error for `place`, which names the version `found` and none of `known`."""
+        return cls(
+            f"{place} has schema {found!r}, and this version of gossamer reads "
+            f"{' and '.join(map(str, known))}: another version of gossamer has written it. It is "
+            f"left as it is; use that version, or name another place"
+        )
 
 
 class NonFiniteError(GossamerError):

@@ -11,7 +11,7 @@ import logging
 import shutil
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from gossamer.checkpoint_folders import (
     FolderLock,
+    check_versions,
     complete,
     read_sealed,
     remove,
@@ -44,6 +45,8 @@ from gossamer.comm.state import (
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
+from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.states import upgrade_state
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -88,6 +91,8 @@ class Snapshot(NamedTuple):
 class Checkpoints:
     """The checkpoints of one process. Damaged ones are skipped with a warning.
 
+    Whatever reads or removes them raises `UnknownVersion` if another release has written one.
+
     Args:
         root: folder of this process.
         run_id: of the run that they belong to.
@@ -114,8 +119,14 @@ class Checkpoints:
 
     def numbers(self) -> tuple[int, ...]:
         """Return the numbers of the undamaged ones, ascending; reads each one's files once."""
+        return tuple(number for number in self._found() if self._is_whole(number))
+
+    def _found(self) -> dict[int, Path]:
+        """Return the complete ones, damaged or not, after checking the versions of new ones."""
         found = complete(self.root, self.stem)
-        return tuple(number for number in found if self._is_whole(number))
+        unread = [folder for n, folder in found.items() if self._documents.get(n) is None]
+        check_versions(unread, [SCHEMA_VERSION])
+        return found
 
     def damaged(self) -> set[int]:
         """Return the numbers of the damaged ones, which are read again at the next use."""
@@ -135,13 +146,18 @@ class Checkpoints:
 
     def _document(self, number: int) -> dict[str, Any]:
         folder = self._folder(number)
-        document = read_sealed(folder)
-        if document["schema_version"] != SCHEMA_VERSION:
-            raise ConfigError(
-                f"{folder} was written by another version of gossamer; go on with that version, or "
-                f"name another folder"
-            )
-        return document
+        check_versions([folder], [SCHEMA_VERSION])
+        return read_sealed(folder)
+
+    def _content(
+        self, number: int, blank: MethodState
+    ) -> tuple[dict[str, Any], Iterable[tuple[str, Tensor]]]:
+        """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
+        document, tensors = self._document(number), read_tensors(self._folder(number) / self.file)
+        if not is_unsealed(document):
+            return document, tensors
+        scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
+        return document | {"state": scalars}, named.items()
 
     def offer(self) -> Offer:
         """Return the undamaged ones of the newest generation."""
@@ -206,6 +222,7 @@ class Checkpoints:
         """
         if self._is_replaced() or not self.root.is_dir():
             return
+        self._found()  # what another release has left incomplete is not ours to remove
         self._hold()
         if self._lock is not None:
             for folder in sweep(self.root, self.stem):
@@ -289,6 +306,7 @@ class WorkerCheckpoints(Checkpoints):
         for completed in later[:-1]:
             remove(self._folder(completed))
         kept = self.root / f"abandoned-{later[-1]:06d}"
+        check_versions([kept], [SCHEMA_VERSION])
         shutil.rmtree(kept, ignore_errors=True)
         return self._folder(later[-1]).rename(kept)
 
@@ -300,15 +318,15 @@ class WorkerCheckpoints(Checkpoints):
         Raises `CheckpointError` if files are damaged or of another model, and `ConfigError` if it
         is known how the models differ.
         """
-        document = self._document(round_index)
+        document, saved = self._content(round_index, blank)
         path = self._folder(round_index) / self.file
         check_model(document.get("model", replica.model), replica.model, str(path))
-        others = _read_into(path, places_of(replica, state_tensors(blank)))
+        others = _read_into(path, saved, places_of(replica, state_tensors(blank)))
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
-        for later in [r for r in complete(self.root, self.stem) if r > round_index]:
+        for later in [r for r in self._found() if r > round_index]:
             remove(self._folder(later))  # rounds that the run does anew
         tensors = state_tensors(blank) | below("state.", others)
         return _state(path, blank, tensors, document)
@@ -365,18 +383,18 @@ class SyncerCheckpoints(Checkpoints):
         numbers = self.numbers()
         if not numbers:
             raise CheckpointError(f"{self.root} holds no checkpoint of a syncer")
-        document = self._document(numbers[-1])
+        document, saved = self._content(numbers[-1], blank)
         path, tensors = self._folder(numbers[-1]) / self.file, state_tensors(blank)
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
         if files := [path.with_name(name) for name in document.get("parts", ())]:
             _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts})
         self._written.clear()  # merges that were lost are made again, under the same names
-        return _state(path, blank, tensors | _read_into(path, fixed), document)
+        return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
 
     def forget(self) -> None:
         """Remove all of them, as the run begins anew."""
         self._written.clear()
-        for number in complete(self.root, self.stem):
+        for number in self._found():
             remove(self._folder(number))
 
 
@@ -402,13 +420,15 @@ def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
         raise CheckpointError(f"{files[0].parent} is of another model")
 
 
-def _read_into(path: Path, places: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Read each tensor into its place in memory, and return those that have none.
+def _read_into(
+    path: Path, saved: Iterable[tuple[str, Tensor]], places: dict[str, Tensor]
+) -> dict[str, Tensor]:
+    """Copy each tensor of `path` into its place in memory, and return those that have none.
 
     Raises `CheckpointError` where files are damaged or of another model.
     """
     others: dict[str, Tensor] = {}
-    for name, tensor in read_tensors(path):
+    for name, tensor in saved:
         place = places.pop(name, None)
         if place is None:
             others[name] = tensor

@@ -17,6 +17,7 @@ import inspect
 import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -32,7 +33,7 @@ from gossamer.checkpoint_folders import (
     written_aside,
 )
 from gossamer.config import Recipe, dump_recipe, flat, load_recipe, read_toml, recipe_tables
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.files import (
     PROGRAM_JSON,
     SCHEMA_VERSION,
@@ -43,6 +44,7 @@ from gossamer.files import (
 )
 from gossamer.references import reference_to
 from gossamer.shell import gossamer_command
+from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
 from gossamer.tracking import Tracking
 from gossamer.training.task import Exports, Task
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
 
 
 DATA = "data.json"
+_VERSIONED = ("summary.json", "model.json")  # besides each line of metrics.jsonl
 
 
 class RunFolder:
@@ -95,7 +98,7 @@ class RunFolder:
         With a `recipe` this is the run's from now on. Raises `ConfigError` where there is
         no checkpoint, and `CheckpointError` where all are damaged.
         """
-        checkpoint = newest_whole(self.checkpoints)
+        checkpoint = newest_whole(self.checkpoints, CHECKPOINT_VERSIONS)
         if checkpoint is None:
             raise ConfigError(
                 f"the run in {str(self.path)!r} has no checkpoint; start it again in a new "
@@ -117,6 +120,8 @@ class RunFolder:
         return told[-1] if told else None
 
     def _begin_again(self, recipe: Recipe | None, rounds: int | None) -> None:
+        check_folder_version(self.path)
+        self.events()  # refuses lines of another version, before anything is changed
         self._lock = FolderLock(self.path)
         (self.path / "summary.json").unlink(missing_ok=True)
         if recipe is not None:
@@ -298,6 +303,7 @@ class RunFolder:
             runs = sorted(str(file.parent) for file in self.path.glob("*/config.toml"))
             advice = f"; give one of the runs in it: {', '.join(runs)}" if runs else ""
             raise ConfigError(f"{str(self.path)!r} is {reason}{advice}")
+        check_folder_version(self.path)
 
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name
@@ -449,7 +455,24 @@ def read_json_object(path: Path) -> dict[str, Any]:
         raise CheckpointError(f"cannot read {str(path)!r}: {error}") from None
     if not isinstance(content, dict):
         raise CheckpointError(f"{str(path)!r} is damaged: it does not hold a JSON object")
+    _check_version(path, content)
     return content
+
+
+def check_folder_version(path: Path) -> None:
+    """Raise `UnknownVersion` where a release with another layout has written to a run's folder."""
+    texts = {file: file.read_bytes() for file in path.glob("*.json") if file.name in _VERSIONED}
+    if (metrics := path / "metrics.jsonl").is_file():
+        with metrics.open("rb") as lines:
+            texts[metrics] = lines.readline()
+    for file, text in texts.items():
+        with suppress(json.JSONDecodeError, UnicodeDecodeError):  # damage is for its reader to name
+            _check_version(file, json.loads(text))
+
+
+def _check_version(path: Path, content: object) -> None:
+    if isinstance(content, dict) and content.get("schema_version") not in (None, SCHEMA_VERSION):
+        raise UnknownVersion.of(path, content["schema_version"], [SCHEMA_VERSION])
 
 
 def _parse_lines(path: Path) -> list[dict[str, Any]]:
@@ -462,6 +485,7 @@ def _parse_lines(path: Path) -> list[dict[str, Any]]:
             event = json.loads(line)
         except ValueError:
             event = None
+        _check_version(path, event)
         if not isinstance(event, dict) or "kind" not in event:
             raise CheckpointError(
                 f"{str(path)!r} is damaged: line {number} is no event; remove that line to read "

@@ -37,6 +37,7 @@ from torch import Tensor
 from gossamer.checkpoint_folders import (
     STATE,
     appear,
+    check_versions,
     complete,
     newest_whole,
     read_sealed,
@@ -66,6 +67,7 @@ from gossamer.sim.run_state import RunState
 from gossamer.training.devices import host_copy
 
 SCHEMA_VERSION = 4
+VERSIONS = (SCHEMA_VERSION,)  # that are read
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
@@ -100,6 +102,7 @@ class CheckpointWriter:
         root = run.settings.checkpoint_dir
         if root is None:
             raise ConfigError("a checkpoint is wanted, and there is no folder for it")
+        check_versions(complete(root).values(), VERSIONS)  # this one replaces or removes them
         folder = folder_of(root, round_index)
         aside = folder.with_name(f".{folder.name}.partial")
         shutil.rmtree(aside, ignore_errors=True)
@@ -307,11 +310,8 @@ def load_checkpoint(path: Path, header: str) -> Saved:
     """
     folder = _folder_in(path)
     document = read_sealed(folder)
-    if document.get("schema_version") != SCHEMA_VERSION:
-        raise CheckpointError(
-            f"{folder} has schema {document.get('schema_version')}, not {SCHEMA_VERSION}: another "
-            f"version of gossamer has written it"
-        )
+    if "header" not in document:
+        raise CheckpointError(f"{folder} is no checkpoint of a simulation")
     difference = first_difference(_decisive(document["header"]), _decisive(json.loads(header)))
     if difference is not None:
         raise ConfigError(
@@ -339,7 +339,8 @@ def saved_history(path: Path) -> list[dict[str, Any]]:
 
 
 def _folder_in(path: Path) -> Path:
-    folder = path if (path / STATE).is_file() else newest_whole(path)
+    check_versions([path], VERSIONS)
+    folder = path if (path / STATE).is_file() else newest_whole(path, VERSIONS)
     if folder is None:
         raise ConfigError(
             f"no checkpoint in {path}; runs save one every `run.checkpoint_every` rounds"
