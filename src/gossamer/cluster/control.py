@@ -294,6 +294,7 @@ class Client:
         reason: str,
         *,
         left_out: tuple[int, ...] = (),
+        failure: str = "",
         timeout_s: float = 2.0,
     ) -> bool:
         """Tell the coordinator that this process leaves; return whether it has heard it.
@@ -301,7 +302,9 @@ class Client:
         Raises `OutOfSync` if this process was given up before; `TooLate` if it has finished, and
         the others have gone on without it.
         """
-        request = LeaveRequest(**self._identity(), cause=cause, reason=reason, left_out=left_out)
+        request = LeaveRequest(
+            **self._identity(), cause=cause, reason=reason, left_out=left_out, failure=failure
+        )
         try:
             async with asyncio.timeout(timeout_s):
                 await self._persist("Leave", request, Accepted)

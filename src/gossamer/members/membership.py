@@ -49,6 +49,7 @@ from gossamer.members.messages import (
 from gossamer.members.places import find_place, places_of, workers_of
 from gossamer.members.plan import EventRefused, Ping, Plan
 from gossamer.members.seats import (
+    SPOILT,
     Seat,
     Suspicion,
     check_result,
@@ -266,6 +267,10 @@ class Membership:
         if request.cause == "finished":
             seat.phase, seat.suspicion, seat.settling = "finished", None, False
             seat.left_out += tuple((self.plan.num_rounds, other) for other in request.left_out)
+            if request.failure:
+                self._spoil(seat, request.failure)
+            elif seat.cause == SPOILT:  # of the process before it
+                seat.cause = seat.reason = ""
             self.revision += 1
         else:
             was_told = seat.worker in self.leaving
@@ -442,6 +447,11 @@ class Membership:
         )
         self._events.append(("entry", seat.entry.model_dump(mode="json")))
         self.revision += 1
+
+    def _spoil(self, seat: Seat, failure: str) -> None:
+        """Note that a process has finished with a result that is not to be trusted."""
+        seat.cause, seat.reason = SPOILT, failure
+        self._events.append((SPOILT, {"worker": seat.worker, "message": failure}))
 
     def _send_back(self, seat: Seat) -> None:
         """Let a joiner wait for another donor."""

@@ -17,7 +17,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from gossamer.members.log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
-PROTOCOL = 5  # raised with each release that changes a message
+PROTOCOL = 6  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
@@ -235,6 +235,8 @@ class Figures(Message):
     utilization: Annotated[float, Field(ge=0, le=1)] = 0.0
     blocked_s: Seconds = 0.0
     bytes_sent: Counter = 0
+    retries: Counter = 0  # averages that it has repeated
+    lost_exchanges: Counter = 0  # of gossip
     hidden_s: Seconds = 0.0  # of training, with communication behind it
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
@@ -291,6 +293,7 @@ class LeaveRequest(FromProcess):
     cause: LeaveCause
     reason: Text
     left_out: tuple[Index, ...] = ()  # workers without which its last average was repeated
+    failure: Text = ""  # of one that has finished: why its result is spoilt; empty if it is not
 
 
 class DismissRequest(Message):
@@ -351,6 +354,7 @@ class Status(Message):
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
     events: tuple[Event, ...] = ()  # the newest few, oldest first
+    failure: Text = ""  # why the run's result is spoilt; empty if it is not
 
 
 KINDS: dict[str, type[Message]] = {

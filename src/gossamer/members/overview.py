@@ -174,6 +174,7 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
             if seat.incarnation
         ),
         events=tuple(events),
+        failure=next((seat.failure for seat in membership.seats if seat.failure), ""),
     )
 
 

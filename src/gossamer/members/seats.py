@@ -22,6 +22,7 @@ from gossamer.members.messages import (
 from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Plan
 
 ALIVE = ("waiting", "joining", "running")
+SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
 CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
 
 
@@ -82,6 +83,11 @@ class Seat:
     def alive(self) -> bool:
         """Return whether there is a process, as far as the coordinator knows."""
         return self.phase in ALIVE
+
+    @property
+    def failure(self) -> str:
+        """Return why the result of a process that has finished is spoilt; empty if it is not."""
+        return self.reason if (self.phase, self.cause) == ("finished", SPOILT) else ""
 
     def occupy(self, busy: Busy | None, now_s: float) -> None:
         """Note that work between two steps has begun or ended; its end renews the lease."""

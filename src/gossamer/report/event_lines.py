@@ -73,6 +73,6 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "merged" | "stopped", {"bytes_sent": num_bytes, **rest}:
             did = f"merge {rest['merge']} done" if kind == "merged" else kind
             return f"{did}: {format_bytes(num_bytes)} sent"
-        case "waiting", {"message": message}:
-            return f"the run waits: {message}"
+        case "waiting" | "spoilt", {"message": message}:
+            return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
     return None
