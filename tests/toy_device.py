@@ -18,17 +18,23 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
 import torch
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 aten = torch.ops.aten
 CPU = torch.device("cpu")
 _kept: list[object] = []  # registrations end with their library
+
+
+_thread = threading.local()  # `is_set`: this thread has made the device its current one
+unset_threads: set[str] = set()
+"""Names of the threads that have computed without that: on a GPU they would also use GPU 0."""
 
 
 class Module:
@@ -44,6 +50,17 @@ class Module:
 
     def current_device(self) -> int:
         return 0
+
+    def set_device(self, device: object) -> None:
+        _thread.is_set = True
+
+    @contextmanager
+    def device(self, device: object) -> Iterator[None]:
+        before, _thread.is_set = getattr(_thread, "is_set", False), True
+        try:
+            yield
+        finally:
+            _thread.is_set = before
 
     def device_count(self) -> int:
         return 1
@@ -90,6 +107,7 @@ class ToyTensor(torch.Tensor):
     """A tensor on the device; `raw` is the CPU tensor with its values."""
 
     raw: torch.Tensor
+    left = False  # its `data` was set to a CPU tensor, which moves a parameter there
 
     @staticmethod
     def __new__(cls, raw: torch.Tensor) -> ToyTensor:
@@ -113,11 +131,10 @@ class ToyTensor(torch.Tensor):
         return ToyTensor(self.raw.detach())
 
     @data.setter
-    def data(self, other: ToyTensor) -> None:
+    def data(self, other: torch.Tensor) -> None:
         """Take the other's memory and stay the same object, as `parameter.data = view` does."""
-        assert isinstance(other, ToyTensor)
         assert other.shape == self.shape
-        self.raw = other.raw
+        self.raw, self.left = _raw(other), not isinstance(other, ToyTensor)
 
     def tolist(self) -> Any:
         return self.raw.tolist()
@@ -143,6 +160,10 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
         return args[0]
     if func is aten._local_scalar_dense.default:  # item()
         return func(_raw(args[0]))
+    if not getattr(_thread, "is_set", False):
+        unset_threads.add(threading.current_thread().name)
+    if options.get("generator") is not None:
+        raise RuntimeError(f"{func}: expected a 'toy' generator, but found 'cpu'")
     device = options.get("device")
     known: dict[int, ToyTensor] = {}  # arguments by their values
 
@@ -167,11 +188,16 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     given = {name: raw(value) for name, value in options.items()}
     if device is not None:
         given["device"] = CPU
-    result = func(*map(raw, args), **given)
+    values = [raw(value) for value in args]
+    if len({tensor.left for tensor in known.values()}) > 1:
+        raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and cpu")
+    result = func(*values, **given)
     return wrapped(result) if device is None or _is_toy(device) else result
 
 
 if __name__ == "__main__":
+    import pytest
+
     import toy_device  # the tests' own copy of this file, not `__main__`
 
     torch.set_num_threads(1)

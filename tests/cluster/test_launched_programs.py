@@ -261,7 +261,7 @@ def test_each_worker_on_this_machine_has_gpus_of_its_own(
     seen = [program.variables(None)["CUDA_VISIBLE_DEVICES"] for program in programs]
     assert seen == ["4,5", "6,7"]
 
-    turns = Needs(3, takes_turns=True)  # workers of a recipe, which use one GPU each
+    turns = Needs(3, device="auto")  # workers of a recipe, which use one GPU each
     with places_of("local", turns, ClusterSettings(), tmp_path) as places:
         assert [places.devices(place) for place in range(3)] == ["4", "5", "6"]
 

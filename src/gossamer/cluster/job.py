@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from gossamer.cluster.results import FINAL, write_final
 from gossamer.comm.donation import Moments
 from gossamer.members.plan import KEEPALIVE_S
 from gossamer.methods.base import Method, training_of
-from gossamer.training.devices import find_device
+from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.memory import free_bytes, plan_memory
 from gossamer.training.replica import Replica
@@ -57,18 +57,37 @@ class Job:
         """Return whose moments a joiner takes; methods that share them leave no choice."""
         return "donor" if self.method.moments_are_shared else self.rejoin_moments
 
+    def on_host(self) -> Job:
+        """Return this job for a process that does not train, and leaves the GPU to the workers."""
+        if device_name(self.training.device) == "cpu":
+            return self
+        host = {"device": "cpu", "compile": False}
+        return replace(self, training=self.training.model_copy(update=host))
+
     def build_engine(self) -> Engine:
         """Tell the task about the run, and build its model. Raises `ConfigError`."""
+        free = free_bytes(find_device(self.training.device))
+        engine = self._engine(trains=True)
+        plan_memory(
+            engine.layout, engine.training, engine.device, method=self.method, free=free
+        ).check()
+        return engine
+
+    def build_evaluator(self) -> Engine:
+        """Return an engine that cannot train, and holds only the model. Raises `ConfigError`."""
+        return self._engine(trains=False)
+
+    def _engine(self, *, trains: bool) -> Engine:
         total_steps = self.training.rounds * self.method.inner_steps
         if isinstance(self.task, Prepares):
             self.task.prepare(
                 num_workers=self.training.workers, seed=self.seed, num_steps=total_steps
             )
         training = training_of(self.method, self.training)
-        free = free_bytes(find_device(training.device))
-        engine = Engine(self.task, training, seed=self.seed, total_steps=total_steps, real=True)
+        engine = Engine(
+            self.task, training, seed=self.seed, total_steps=total_steps, real=True, trains=trains
+        )
         self.method.validate_for(engine.layout, self.training.workers)
-        plan_memory(engine.layout, training, engine.device, method=self.method, free=free).check()
         return engine
 
     def write_model(self, root: Path, replica: Replica) -> None:

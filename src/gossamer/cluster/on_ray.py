@@ -89,6 +89,18 @@ def address_among(ray: Any) -> str | None:
     return None if len(nodes) < 2 else str(ray.util.get_node_ip_address())
 
 
+def gpus_for(ray: Any, device: str, *, at_once: int) -> int:
+    """Return how many GPUs Ray must reserve for a process with this `train.device`.
+
+    "auto" asks for one if the cluster has enough for `at_once` processes, which would otherwise
+    wait for ever. Ray numbers the GPUs of each process from 0, so "cuda:1" takes two.
+    """
+    if device == "auto":
+        return int(ray.cluster_resources().get("GPU", 0) >= at_once)
+    kind, _, index = device.partition(":")
+    return int(index or 0) + 1 if kind == "cuda" else 0
+
+
 class RayStarter:
     """Starts each process in an actor of its own.
 

@@ -11,7 +11,6 @@ import logging
 import math
 from abc import abstractmethod
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -41,7 +40,7 @@ from gossamer.members.participant import Participant
 from gossamer.members.peers import Peers
 from gossamer.members.plan import NEWCOMERS_MAX
 from gossamer.members.seats import Offer
-from gossamer.training.devices import numerics_of
+from gossamer.training.devices import current_device, device_thread, numerics_of
 
 Events = Callable[[str, dict[str, Any]], None]
 Work = Job | OwnWork
@@ -85,8 +84,9 @@ class Process(Participant):
         self._engine = job.build_engine()
         _, (self._replica,) = self._engine.new_replicas(1)
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix=self.role)
-        self._arithmetic = ThreadPoolExecutor(1, thread_name_prefix=f"{self.role}-arithmetic")
+        self._device = self._replica.parameters.device
+        self._thread = device_thread(self._device, self.role)
+        self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         self.progress = ProcessProgress()
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
@@ -134,7 +134,7 @@ class Process(Participant):
         the coordinator is needed and cannot be reached, `TooLate` if the run ends before this
         process could take part, and `CommError` if communication fails for good.
         """
-        with light_collector():
+        with light_collector(), current_device(self._device):
             try:
                 while True:
                     try:
@@ -357,7 +357,7 @@ class Process(Participant):
                 "workers": self.job.training.workers,
                 "syncers": self.job.method.num_syncers,
                 "rounds": self.job.training.rounds,
-                "machine": numerics_of(self._replica.parameters.device),
+                "machine": numerics_of(self._device),
                 "configuration": self.job.configuration,
             }
             self._tape = Tape(self.root / TAPE, process, self._warn)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
+import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -21,6 +24,9 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 SIGN_EVERY_S = 10.0
+CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
+
+_log = logging.getLogger(__name__)
 
 
 def site_of(group: dist.ProcessGroup | None) -> Site:
@@ -32,6 +38,35 @@ def site_of(group: dist.ProcessGroup | None) -> Site:
     if dist.get_world_size(group) == 1:
         return ALONE
     return GroupSite(group)
+
+
+@contextmanager
+def _connecting() -> Iterator[None]:
+    """Explain a gloo group that fails to connect, or takes long. Raises `RunFailed`.
+
+    gloo listens at the address of the host name, which other machines often cannot reach although
+    NCCL works. Some processes then fail, and the others wait for them.
+    """
+    given = os.environ.get("GLOO_SOCKET_IFNAME")
+    advice = (
+        f"set GLOO_SOCKET_IFNAME on each machine to the network interface that leads to the "
+        f"others, such as eth0; it is {'not set' if given is None else repr(given)} here"
+    )
+    waiting = threading.Timer(
+        CONNECTED_S,
+        _log.warning,
+        ["this process waits for the others of its site; if all have called gm.join, %s", advice],
+    )
+    waiting.start()
+    try:
+        yield
+    except RuntimeError as error:
+        raise RunFailed(
+            f"the processes of this site cannot connect by gloo ({' '.join(str(error).split())}); "
+            f"{advice}"
+        ) from error
+    finally:
+        waiting.cancel()
 
 
 class GroupSite:
@@ -52,12 +87,13 @@ class GroupSite:
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.
         self._is_everybody = self.size == dist.get_world_size()
-        self._control: dist.ProcessGroup | None = dist.new_group(
-            self._ranks,
-            timeout=timedelta(seconds=LONGEST_BUSY_S),
-            backend="gloo",
-            use_local_synchronization=not self._is_everybody,
-        )
+        with _connecting():
+            self._control: dist.ProcessGroup | None = dist.new_group(
+                self._ranks,
+                timeout=timedelta(seconds=LONGEST_BUSY_S),
+                backend="gloo",
+                use_local_synchronization=not self._is_everybody,
+            )
         self._checked: set[DeviceMesh] = set()  # membership tests only
 
     def share(self, numel: int) -> slice:

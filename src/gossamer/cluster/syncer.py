@@ -65,7 +65,7 @@ class SyncerProcess(Process):
             raise ConfigError(
                 f"{job.method.name} has {count} syncers (from 0), there is no syncer {index}"
             )
-        super().__init__(job, link, events)
+        super().__init__(job.on_host(), link, events)
         self.index, self._home = index, Home(folder)
         self.place = job.training.workers + index
         self._told_s = -math.inf

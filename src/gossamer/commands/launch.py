@@ -62,7 +62,8 @@ GpusOption = Annotated[
     typer.Option(
         metavar="N",
         min=0,
-        help="Number of GPUs of each worker; default: the workers share those of the machine.",
+        help="Number of GPUs of each worker; default: the workers share those of the machine, and "
+        "on Ray each worker of a recipe gets the one that train.device asks for.",
     ),
 ]
 CpusOption = Annotated[
@@ -278,7 +279,7 @@ def _carry_out(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     })  # fmt: skip
     needs = Needs(
         workers, recipe.method.num_syncers, cpus=threads, gpus=gpus,
-        takes_turns=recipe.train.device in ("auto", "cuda"),
+        device=recipe.train.device,
     )  # fmt: skip
     try:
         return follow(

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -28,7 +27,13 @@ from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import sample_lines
 from gossamer.report.run_folder import RunFolder
 from gossamer.shell import gossamer_command
+from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.memory import free_bytes
+from gossamer.units import format_bytes
+
+R = TypeVar("R")
 
 STORE = "coordinator.sqlite"  # the coordinator's, in the run's folder
 
@@ -65,7 +70,7 @@ class RecipeSession(Session):
         super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
         self._book = Book(recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers)
-        self._measurer = Measurer(plan)
+        self._measurer = Measurer(plan, view.say)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
         self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
@@ -181,7 +186,7 @@ class RecipeSession(Session):
             "parameters_sha256": sha256_of(rows),
         }
         self._record("end", {"summary": summary})
-        averaged = engine.state_dict(*average(vectors))
+        averaged = self._measurer.averaged_state(vectors)
         plan.folder.write_parameters(plan.recipe, rows, averaged)
         plan.folder.export_model(engine.task, averaged)
         plan.folder.write_summary(summary)
@@ -190,18 +195,46 @@ class RecipeSession(Session):
 
 
 class Measurer:
-    """Evaluates the workers' models from their files, in a thread of its own."""
+    """Evaluates the workers' models from their files, in a thread of its own.
 
-    def __init__(self, plan: LaunchPlan) -> None:
+    It holds a model without gradient or moments. That is on the recipe's device, if this machine
+    has it and the workers leave room there, and otherwise on the CPU.
+
+    Args:
+        say: shows a line.
+    """
+
+    def __init__(self, plan: LaunchPlan, say: Callable[[str], None]) -> None:
         self._plan, self._folder = plan, plan.folder.path
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="measuring")
+        self._job, self._say = plan.job, say
+        self._thread = device_thread(torch.device("cpu"), "measuring")
         self._engine: Engine | None = None
 
     @property
     def engine(self) -> Engine:
         if self._engine is None:
-            self._engine = self._plan.job.build_engine()
+            self._engine = self._job.build_evaluator()
         return self._engine
+
+    def _with_engine(self, work: Callable[[Engine], R]) -> R:
+        """Do work on the device; on the CPU from the first time that this is not possible."""
+        on_host = self._job.on_host()
+        if on_host is self._job:
+            with torch.device("cpu"):  # whatever default a task's module has set
+                return work(self.engine)
+        try:
+            device = find_device(self._job.training.device)
+            if self._engine is None:
+                _check_room(self._job, device)
+            with current_device(device):
+                return work(self.engine)
+        except (ConfigError, torch.OutOfMemoryError) as error:
+            self._say(f"the model is evaluated on the CPU: {str(error).partition('. ')[0]}")
+        finally:
+            torch.cuda.empty_cache()  # for the workers
+        self._job, self._engine = on_host, None
+        torch.cuda.empty_cache()
+        return self._with_engine(work)
 
     async def of_round(self, rounds: int, workers: Sequence[int]) -> dict[str, Any]:
         """Evaluate checkpoints. Raises `CheckpointError` where one is missing."""
@@ -220,7 +253,12 @@ class Measurer:
         return await loop.run_in_executor(self._thread, self._evaluate, vectors)
 
     def _evaluate(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
-        return measure_replicas(self.engine, vectors, self._plan.recipe.measure)
+        settings = self._plan.recipe.measure
+        return self._with_engine(lambda engine: measure_replicas(engine, vectors, settings))
+
+    def averaged_state(self, vectors: Sequence[Vectors]) -> dict[str, torch.Tensor]:
+        """Return the state dict of the averaged model, in host memory."""
+        return self._with_engine(lambda engine: engine.state_dict(*average(vectors)))
 
     def finals(self, workers: Sequence[int]) -> list[Vectors]:
         """Return the workers' final vectors. Raises `RunFailed` where they are not here."""
@@ -236,6 +274,17 @@ class Measurer:
     def close(self) -> None:
         """Measure no more."""
         self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+def _check_room(job: Job, device: torch.device) -> None:
+    """Raise `ConfigError` unless the device has room for the model and a vector to evaluate."""
+    with torch.device("meta"):
+        layout = ParameterLayout.of(job.task.build())
+    free, needed = free_bytes(device)[device.type], 2 * layout.numel * layout.dtype.itemsize
+    if free is not None and free < needed:
+        raise ConfigError(
+            f"{device} has {format_bytes(free)} free, and it takes {format_bytes(needed)}"
+        )
 
 
 def first_round(

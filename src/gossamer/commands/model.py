@@ -166,7 +166,12 @@ def _of_run(path: Path) -> _Trained:
 
 
 def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Trained:
-    from gossamer.commands.running import check_simulated, simulate_prepared, stopping_on_signals
+    from gossamer.commands.running import (
+        check_simulated,
+        device_note,
+        simulate_prepared,
+        stopping_on_signals,
+    )
     from gossamer.config import load_recipe
     from gossamer.preparing import prepare
     from gossamer.report.progress import Display
@@ -179,7 +184,7 @@ def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Tra
     if prepared.recipe.run.numerics == "none":
         raise ConfigError('sensitivity measures predictions: run.numerics must be "real"')
     with Display(1) as display, stopping_on_signals() as stop:
-        progress = display.run(prepared.recipe.method.name)
+        progress = display.run(prepared.recipe.method.name, device_note(prepared.recipe))
         result = simulate_prepared(prepared, listener=progress, stop=stop)
         display.finish(progress)
     return _Trained(prepared, result.parameters, result.averaged)
@@ -195,12 +200,15 @@ def _rank(trained: _Trained) -> SensitivityResult:
 
 def _predictor(trained: _Trained) -> Callable[[Tensor], Tensor]:
     """Logits on the task's probe batch for a flat vector [P], with the averaged model's buffers."""
+    import torch
+
     from gossamer.training.task import Predicts
 
     task = trained.prepared.task
     if not isinstance(task, Predicts):
         raise ConfigError("sensitivity compares predictions, and this task makes none")
-    model = task.build().eval()
+    with torch.device("cpu"):
+        model = task.build().eval()
     model.load_state_dict(trained.averaged, strict=False)  # a tied weight is stored once
     batch = task.probe_batch()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -27,14 +27,15 @@ class Needs:
         workers, syncers: how many of each.
         cpus: that Ray reserves for each of them.
         gpus: of each worker; None: all share what there is.
-        takes_turns: without `gpus`, GPUs are assigned to the workers one by one, in turn.
+        device: `train.device` of a recipe. Without `gpus`, Ray reserves the GPU that it names, and
+            on one machine "auto" and "cuda" take the GPUs in turn.
     """
 
     workers: int
     syncers: int = 0
     cpus: int = 1
     gpus: int | None = None
-    takes_turns: bool = False
+    device: str = "cpu"
 
     def of(self, place: int) -> Mapping[str, int]:
         """Return what Ray reserves for a place."""
@@ -72,9 +73,11 @@ def places_of(on: On, needs: Needs, cluster: ClusterSettings, folder: Path) -> I
             devices,
         )
         return
-    from gossamer.cluster.on_ray import RayStarter, address_among, ray_cluster
+    from gossamer.cluster.on_ray import RayStarter, address_among, gpus_for, ray_cluster
 
     with ray_cluster() as ray:
+        if needs.gpus is None:
+            needs = replace(needs, gpus=gpus_for(ray, needs.device, at_once=needs.workers))
         listen, own = cluster.coordinator, address_among(ray)
         if own is not None and is_loopback(split_address(listen)[0]):
             if listen != ClusterSettings().coordinator:
@@ -107,7 +110,7 @@ def _issued(folder: Path, needs: Needs) -> Path:
 
 def _shared_out(needs: Needs) -> Devices:
     """Return which GPUs of this machine each worker sees. Raises `ConfigError` for too few."""
-    if needs.gpus is None and not needs.takes_turns:
+    if needs.gpus is None and needs.device not in ("auto", "cuda"):
         return lambda place: None
     import torch
 

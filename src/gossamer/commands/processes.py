@@ -360,8 +360,15 @@ def _check_writable(folder: Path) -> None:
 
 def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -> None:
     """Run a process to its end, and report the result to the launcher or the user."""
+    from gossamer.training.devices import auto_note
+
     if not tied:
         print_note(f"joining the run of the coordinator at {coordinator}")
+    if process.role == "worker" and (note := auto_note(process.job.training.device)) is not None:
+        if tied:
+            tell_launcher("device", {"message": note})
+        else:
+            print_note(f"training on {note}")
     try:
         summary = asyncio.run(take_part(process, tied=tied))
     except TooLate as error:

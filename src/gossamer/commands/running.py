@@ -24,7 +24,7 @@ from gossamer.shell import gossamer_command
 from gossamer.sim.listener import Listener, StopFlag
 from gossamer.sim.places import count_places
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.devices import find_device
+from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.memory import plan_memory
 
@@ -53,7 +53,7 @@ def carry_out(
     An error leaves with notes: where the files are and which command goes on or runs it again. A
     run that is refused after all leaves no folder.
     """
-    progress = display.run(label)
+    progress = display.run(label, device_note(prepared.recipe))
     try:
         folder.track(prepared.recipe)
         result = simulate_prepared(
@@ -91,6 +91,12 @@ def carry_out(
     return dict(result.summary)
 
 
+def device_note(recipe: Recipe) -> str | None:
+    """Return the line that names the device of a simulation, if its recipe does not."""
+    note = auto_note(recipe.train.device) if recipe.run.numerics == "real" else None
+    return None if note is None else f"training on {note}"
+
+
 def _how_to_go_on(folder: RunFolder, command: str | None) -> str:
     if folder.latest_checkpoint() is None:
         return f"no checkpoint was saved in {folder.path}"
@@ -100,10 +106,13 @@ def _how_to_go_on(folder: RunFolder, command: str | None) -> str:
 def check_room(recipe: Recipe, layout: ParameterLayout, *, num_devices: int = 1) -> None:
     """Raise `ConfigError` where all replicas of a run on this machine take more than there is."""
     places = count_places(recipe.method, recipe.train.workers, recipe.faults)
+    device = find_device(recipe.train.device)
+    if recipe.run.world == "cluster" and device.type != "cpu":
+        places -= recipe.method.num_syncers  # their processes use host memory
     plan_memory(
         layout,
         training_of(recipe.method, recipe.train),
-        find_device(recipe.train.device),
+        device,
         method=recipe.method,
         num_replicas=-(-places // num_devices),
     ).check()

@@ -34,6 +34,7 @@ SAID = ("leaving", "lost", "busy", "waiting")  # events of the coordinator
 _LINES = {
     "started": "is started again ({place})",
     "placed": "is {place}",
+    "device": "trains on {message}",
     "died": "has died ({exit}): {last_words}; started again in {pause_s:g} s, {restarts_left} "
     "restarts left",
     "given_up": "has died too often ({exit}) and is given up: {last_words}",

@@ -157,16 +157,17 @@ class Runner:
 
     def _on_ray(self, comparison: Comparison, left: list[ComparedRun]) -> None:
         """Carry out each run as a task, which Ray begins again where its node is lost."""
-        from gossamer.cluster.on_ray import ray_cluster
+        from gossamer.cluster.on_ray import gpus_for, ray_cluster
 
         with ray_cluster() as ray:
             waiting = {}
             task = ray.remote(carry_out_elsewhere)
             for entry in left:
                 recipe = comparison.recipe_of(entry)
+                device = recipe.train.device if recipe.run.numerics == "real" else "cpu"
                 needs = {
                     "num_cpus": recipe.run.threads or 1,
-                    "num_gpus": int(recipe.train.device.startswith("cuda")),
+                    "num_gpus": gpus_for(ray, device, at_once=1),
                 }
                 reference = task.options(max_retries=-1, **needs).remote(
                     entry.name, dump_recipe(recipe), comparison.is_plan

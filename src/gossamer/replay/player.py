@@ -165,7 +165,7 @@ class Player:
             began_us=part.about["at_us"], passed=self._note_passed,
         )  # fmt: skip
         self._store = store
-        engine = job.build_engine()
+        engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:
             self.replica.worker = self.place

@@ -74,6 +74,11 @@ class TapedPart:
         return bool(self.process["role"] == "worker")
 
     @property
+    def is_syncer_on_host(self) -> bool:
+        """Return whether it is a syncer on the CPU; those of earlier releases used the GPU."""
+        return not self.is_worker and self.process["machine"]["device"] == "cpu"
+
+    @property
     def name(self) -> str:
         """Return the name of its process, for people."""
         planned = self.process["workers"], self.process["syncers"]
@@ -208,6 +213,6 @@ def unlike(parts: Sequence[TapedPart], here: dict[str, Any]) -> list[str]:
         f"{name} is {here[name]} here, and was {there}"
         for part in parts
         for name, there in part.process["machine"].items()
-        if there != here[name]
+        if there != here[name] and not (name == "device" and part.is_syncer_on_host)
     }
     return sorted(found)

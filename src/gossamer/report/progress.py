@@ -46,6 +46,7 @@ class Display:
         self._begun = self._last_line = time.monotonic()
         self._bars: Progress | None = None
         self._overall: TaskID | None = None
+        self._said: set[str] = set()
 
     def __enter__(self) -> Display:
         return self
@@ -59,9 +60,9 @@ class Display:
         if self._bars is not None:
             self._bars.stop()
 
-    def run(self, label: str) -> RunProgress:
-        """The next run's listener."""
-        self._runs.append(RunProgress(self, label))
+    def run(self, label: str, note: str | None = None) -> RunProgress:
+        """The next run's listener; `note` is said when it starts, unless it was said before."""
+        self._runs.append(RunProgress(self, label, note))
         return self._runs[-1]
 
     def show(self, run: RunProgress, *, at_end: bool = False) -> None:
@@ -89,6 +90,12 @@ class Display:
         console = self._bars.console if self._bars is not None else self.console
         console.print(message, markup=False, highlight=False, soft_wrap=True)
 
+    def say_once(self, message: str | None) -> None:
+        """Print a message that several runs may have in common."""
+        if message is not None and message not in self._said:
+            self._said.add(message)
+            self.say(message)
+
     def _show_bars(self, run: RunProgress) -> None:
         if self._bars is None:
             self._bars = Progress(*_columns(), console=self.console, refresh_per_second=5)
@@ -113,8 +120,9 @@ class RunProgress:
         is_over: the run has ended.
     """
 
-    def __init__(self, display: Display, label: str) -> None:
+    def __init__(self, display: Display, label: str, note: str | None = None) -> None:
         self.label = label
+        self._note = note
         self.total_steps = 0
         self.steps = 0
         self.bar: TaskID | None = None
@@ -125,6 +133,7 @@ class RunProgress:
 
     def on_start(self, total_steps: int, start_steps: int) -> None:
         self.total_steps, self.steps = total_steps, start_steps
+        self._display.say_once(self._note)
 
     def on_steps(self, num_steps: int) -> None:
         self.steps += num_steps

@@ -29,7 +29,7 @@ from gossamer.sim.places import count_places
 from gossamer.sim.run_state import RunState, WorldSettings
 from gossamer.sim.world import World
 from gossamer.training.batched import BatchedEngine, JointPass
-from gossamer.training.devices import find_device, to_host
+from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.training.settings import Training
@@ -167,7 +167,7 @@ def _run(world: World, *, is_alone: bool) -> None:
     seed = derive_seed(world.state.seed, "method")
     seeded = world.state.engine.generators.seeded(seed) if is_alone else nullcontext()
     try:
-        with light_collector(), seeded:
+        with light_collector(), seeded, current_device(world.state.engine.device):
             world.run()
     except Interrupted:
         raise
@@ -318,7 +318,7 @@ def _result(run: RunState) -> SimulationResult:
             figures = measure_replicas(run.engine, vectors, run.measure)
             run.emit("measure", {"round": run.num_rounds, "time_s": _ended_s(run), **figures})
     return SimulationResult(
-        parameters=to_host(run.rows),
+        parameters=to_host(run.rows).contiguous(),
         workers=tuple(finished),
         summary=_summary(run),
         history=run.history,

@@ -211,7 +211,8 @@ class Pretrained(Decoder):
         last = self.tokenizer.size - 1
         trains = model.training
         with torch.no_grad():
-            ids = torch.tensor([[last, last], [last, max(0, last - 1)]], device="cpu")
+            device = next(model.parameters()).device
+            ids = torch.tensor([[last, last], [last, max(0, last - 1)]], device=device)
             one, other = (self.logits(model.eval(), row[None])[0, 0] for row in ids)
         model.train(trains)
         if not torch.allclose(one, other, rtol=1e-4, atol=1e-6, equal_nan=True):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -33,14 +34,29 @@ def check_device(name: str) -> None:
         raise ConfigError(f'{name!r} is no device; allowed: "auto", "cpu", "cuda", "cuda:1", ...')
 
 
+def device_name(name: str) -> str:
+    """Return the name that "auto" stands for on this machine; any other name as it is."""
+    if name != AUTO:
+        return name
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def auto_note(name: str) -> str | None:
+    """Return a line that says which device "auto" takes; None for any other name."""
+    if name != AUTO:
+        return None
+    device = find_device(name)
+    about = "PyTorch finds no GPU" if device.type == "cpu" else torch.cuda.get_device_name(device)
+    return f'{device} ({about}), as train.device is "auto"'
+
+
 def find_device(name: str) -> torch.device:
     """Return the device that `[train] device` names; "auto" is a CUDA device where there is one.
 
     Raises `ConfigError` where this machine has no such device, or cannot use it.
     """
     check_device(name)
-    if name == AUTO:
-        name = "cuda" if torch.cuda.is_available() else "cpu"
+    name = device_name(name)
     if name == "cpu":
         return torch.device(name)
     try:  # measurements need doubles, which not every device has
@@ -50,6 +66,32 @@ def find_device(name: str) -> torch.device:
         raise ConfigError(
             f'train.device: {name!r} cannot be used on this machine ({reason}); "cpu" always can'
         ) from None
+
+
+def current_device(device: torch.device) -> AbstractContextManager[object]:
+    """Return a context in which `device` is the one that "cuda" means in this thread.
+
+    Each thread starts with GPU 0, where pinned memory and kernels of extensions would go.
+    """
+    if device.type in _IN_HOST_MEMORY:
+        return nullcontext()
+    context = getattr(torch.get_device_module(device), "device", None)
+    return nullcontext() if context is None else context(device)
+
+
+def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
+    """Return a thread whose current device is `device`, with the caller's default device."""
+    default = torch.get_default_device()
+
+    def begin() -> None:
+        if device.type not in _IN_HOST_MEMORY:
+            module = torch.get_device_module(device)
+            if hasattr(module, "set_device"):
+                module.set_device(device)
+        if default.type != "cpu":
+            torch.set_default_device(default)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
+
+    return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=begin)
 
 
 def numerics_of(device: torch.device) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from gossamer.measure.probes import log_probabilities
 from gossamer.seeding import derive_seed
 from gossamer.training.batches import cut, moved, shrunk
 from gossamer.training.buffers import BufferLayout
-from gossamer.training.devices import Generators, find_device, host_copy
+from gossamer.training.devices import Generators, find_device, host_copy, to_device
 from gossamer.training.generate import generate
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.module import compile_model, move_model, rounding
@@ -34,6 +34,8 @@ from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes
 
 SAMPLE_LENGTH = 64  # bytes or tokens of a text that is written during a run
+
+ROW_ALIGNMENT_BYTES = 16  # compiled code expects this of each replica, if it found it in the first
 
 PARTS_APART = 0.02  # of the loss: rounding in bf16
 
@@ -60,10 +62,18 @@ class Engine:
         seed: the run's seed.
         total_steps: inner steps of the whole run, for the learning-rate schedule.
         real: False puts everything on the meta device, where tensors have shapes and no storage.
+        trains: False for an engine that only evaluates, and takes no memory for a gradient.
     """
 
     def __init__(
-        self, task: Task, training: Training, *, seed: int, total_steps: int, real: bool
+        self,
+        task: Task,
+        training: Training,
+        *,
+        seed: int,
+        total_steps: int,
+        real: bool,
+        trains: bool = True,
     ) -> None:
         self.task, self.training, self.seed, self.total_steps = task, training, seed, total_steps
         self.real = real
@@ -86,9 +96,9 @@ class Engine:
             self.total_steps = training.steps_for_tokens(self.units_per_batch)
         self._parameters = dict(self.model.named_parameters())
         self._hidden = hidden_matrices(self.model) if training.optimizer == "muon" else frozenset()
-        self._gradient = self._new(self.layout.numel).zero_()
+        self._gradient = self._new(self.layout.numel if trains else 0).zero_()
         self._cast = [s for s in self.layout.slots if s.dtype is not self.layout.dtype]
-        if real:
+        if real and trains:
             self._collect_gradients(self._gradient)
 
     def _build(self) -> nn.Module:
@@ -107,6 +117,12 @@ class Engine:
     def _new(self, *shape: int, dtype: torch.dtype | None = None) -> Tensor:
         return torch.empty(*shape, dtype=dtype or self.layout.dtype, device=self.device)
 
+    def _new_rows(self, count: int) -> Tensor:
+        """Return a tensor [count, P] with gaps after its rows, so that each row is aligned."""
+        size, dtype = self.layout.numel, self.layout.dtype
+        stride = size + -size % (ROW_ALIGNMENT_BYTES // dtype.itemsize)
+        return torch.empty_strided((count, size), (stride, 1), dtype=dtype, device=self.device)
+
     def _collect_gradients(self, flat: Tensor) -> None:
         """Let backward accumulate straight into a flat gradient [P]."""
         for name, view in self.layout.views(flat).items():
@@ -124,7 +140,7 @@ class Engine:
         floats = self._new(self.buffer_layout.num_floats, dtype=self.buffer_layout.dtype)
         integers = self._new(self.buffer_layout.num_integers, dtype=torch.int64)
         self.buffer_layout.store(model, floats, integers)
-        rows = self._new(num_workers, self.layout.numel).copy_(start)
+        rows = self._new_rows(num_workers).copy_(start)
         replicas = [
             Replica(
                 worker=worker,
@@ -146,8 +162,12 @@ class Engine:
         )  # fmt: skip
 
     def attach(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> None:
-        """Point the module at a flat vector and give it these buffers."""
+        """Point the module at a flat vector and give it these buffers.
+
+        A vector from another device, such as one read from a file, is copied to this one.
+        """
         self._is_initial = False
+        parameters = to_device(parameters, self.device)
         for name, view in self.layout.views(parameters).items():
             parameter = self._parameters[name]
             if parameter.dtype is self.layout.dtype:
