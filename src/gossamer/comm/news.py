@@ -53,13 +53,14 @@ class News:
     """The rows of all workers, over a list of plain numbers that a method's state holds.
 
     Args:
-        numbers: four for each worker; empty at first.
+        numbers: four for each worker. They are fitted to `num_workers`, as they are empty at first,
+            and a run may be resumed with more or fewer workers.
         num_workers: M.
     """
 
     def __init__(self, numbers: list[float], num_workers: int) -> None:
-        if not numbers:
-            numbers += [*Row(NOTHING, 0.0)] * num_workers
+        del numbers[_WIDTH * num_workers :]
+        numbers += [*Row(NOTHING, 0.0)] * (num_workers - len(numbers) // _WIDTH)
         self._numbers = numbers
 
     def row(self, worker: int) -> Row:
