@@ -21,6 +21,7 @@ from types import MappingProxyType
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.heartbeat import beat
 from gossamer.migrations.checkpoints import read_unsealed
 
 STATE = "state.json"
@@ -130,6 +131,7 @@ def _checksum_of(path: Path) -> int:
     with path.open("rb") as file:
         while block := file.read(_BLOCK_BYTES):
             checksum = zlib.crc32(block, checksum)
+            beat()
     return checksum
 
 

@@ -16,6 +16,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.results import FINAL
 from gossamer.cluster.tensor_file import read_tensors, storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.heartbeat import beating_while_written
 from gossamer.measure.replicas import average
 from gossamer.training.task import Exports
 
@@ -113,7 +114,7 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
     Raises `OSError` if the folder cannot be written; no incomplete files are left.
     """
     try:
-        with written_aside(out) as aside:
+        with written_aside(out) as aside, beating_while_written(aside):
             _write_model(aside, model, state, task)
     except (OSError, SafetensorError) as error:  # the library's error for a full disk
         raise OSError(f"cannot write {out}: {error}") from None

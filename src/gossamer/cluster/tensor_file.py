@@ -30,6 +30,8 @@ _NAMES = {
     torch.float8_e5m2: "F8_E5M2",
 }  # fmt: skip
 _ALIGNMENT = 8
+_PIECE_BYTES = 4 << 20  # written at a time
+_UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
 
 CLOSES = ThreadPoolExecutor(1, thread_name_prefix="closes-files")
 """Ends large files that have no name: the system frees their memory while they are closed."""
@@ -60,10 +62,23 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
     text += b" " * (-len(text) % _ALIGNMENT)
     with path.open("wb") as file:
         file.write(len(text).to_bytes(8, "little") + text)
+        synced = 0
         for _, tensor in ordered:
-            file.write(raw_bytes(tensor.cpu()).numpy().data)
+            for piece in _pieces(tensor):
+                file.write(piece)
+                if file.tell() - synced >= _UNSYNCED_BYTES_MAX:
+                    file.flush()
+                    os.fsync(file.fileno())
+                    synced = file.tell()
         file.flush()
         os.fsync(file.fileno())
+
+
+def _pieces(tensor: Tensor) -> Iterator[memoryview]:
+    """Yield a tensor's bytes in host memory, piece by piece, so that writing has heartbeats."""
+    raw = raw_bytes(tensor)
+    for start in range(0, raw.numel(), _PIECE_BYTES):
+        yield raw[start : start + _PIECE_BYTES].cpu().numpy().data
 
 
 def _close(handle: int) -> None:
@@ -90,7 +105,7 @@ class Aside:
             for make in tensors:
                 tensor = make()
                 self._about.append((tensor.shape, tensor.dtype, file.tell()))
-                file.write(raw_bytes(tensor.cpu()).numpy().data)
+                file.writelines(_pieces(tensor))
 
     def reads(self) -> list[Callable[[], Tensor]]:
         """Return a function for each tensor, which reads it."""

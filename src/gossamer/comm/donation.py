@@ -37,6 +37,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
 from gossamer.training.devices import to_host
+from gossamer.training.layout import blocks_of
 from gossamer.training.replica import Replica
 
 _START = Tag("start", 0)
@@ -341,8 +342,8 @@ class _Hasher:
         if tensor.is_meta:
             self._known = False
             return
-        flat = to_host(tensor.detach()).contiguous().reshape(-1)
-        self._hasher.update(flat.view(torch.uint8).numpy().data)
+        for (block,) in blocks_of(tensor.detach().contiguous().reshape(-1)):
+            self._hasher.update(to_host(block).view(torch.uint8).numpy().data)
 
     def digest(self) -> str | None:
         """Return the digest of all so far; None where one was without storage."""

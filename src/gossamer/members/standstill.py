@@ -166,7 +166,10 @@ def _all_repeat(seats: Sequence[Seat]) -> bool:
     """
     running = {seat.worker: seat for seat in seats if seat.phase == "running"}
     return len({seat.round_started for seat in running.values()}) == 1 and all(
-        s.repeats and not s.trains and s.busy is None and running.keys().isdisjoint(s.unreached)
+        s.repeats
+        and not s.trains
+        and (s.busy is None or s.busy.at_most_s is None)
+        and running.keys().isdisjoint(s.unreached)
         for s in running.values()
     )
 

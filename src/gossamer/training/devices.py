@@ -18,7 +18,9 @@ from gossamer.training.batches import each_tensor
 R = TypeVar("R")
 
 AUTO = "auto"
+_HOST = torch.device("cpu")
 _IN_HOST_MEMORY = ("cpu", "meta")
+_PIECE_VALUES = 1 << 22  # copied at a time between a device and host memory
 _HAS_CPUINFO = Path("/proc/cpuinfo").is_file()
 
 
@@ -110,18 +112,29 @@ def numerics_of(device: torch.device) -> dict[str, Any]:
 
 def to_host(tensor: Tensor) -> Tensor:
     """Return a tensor in host memory: itself where it is there, or has no storage."""
-    return tensor if tensor.is_cpu or tensor.is_meta else tensor.cpu()
+    return tensor if tensor.is_cpu or tensor.is_meta else _copied(tensor, _HOST)
 
 
 def host_copy(tensor: Tensor) -> Tensor:
     """Return a copy in host memory, without a graph."""
     own = tensor.detach()
-    return own.clone() if own.device.type in _IN_HOST_MEMORY else own.cpu()
+    return own.clone() if own.device.type in _IN_HOST_MEMORY else _copied(own, _HOST)
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     """Return a tensor on the device of a replica; itself where it is there, or that has none."""
-    return tensor if device.type == "meta" else tensor.to(device)
+    return tensor if device.type == "meta" or tensor.device == device else _copied(tensor, device)
+
+
+def _copied(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a copy on another device; of a long tensor in pieces, each of which is a heartbeat."""
+    if tensor.numel() <= _PIECE_VALUES or not tensor.is_contiguous():
+        return tensor.to(device)
+    copy = torch.empty_like(tensor, device=device)
+    source, target = tensor.view(-1), copy.view(-1)
+    for start in range(0, source.numel(), _PIECE_VALUES):
+        target[start : start + _PIECE_VALUES].copy_(source[start : start + _PIECE_VALUES])
+    return copy
 
 
 class Generators:
