@@ -17,16 +17,27 @@ from gossamer.errors import ConfigError
 
 Options = list[tuple[str, Any]]
 
+STALL_KEEPALIVES = 4  # for which a transfer may stand still while its peer answers pings
+_PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
 
 
-def _common_options(keepalive_s: float, largest_bytes: int) -> Options:
-    """Return the options by which a connection without an answer is lost; for both ends."""
+def _common_options(keepalive_s: float, largest_bytes: int, *, carries_payload: bool) -> Options:
+    """Return the options by which a connection without an answer is lost; for both ends.
+
+    gRPC closes a connection whose ping is not answered in time, however much else arrives on it,
+    and pings also to measure the bandwidth. A ping waits behind all payload in the socket's buffer.
+    So only connections without payload tell by pings whether the other end lives; transfers are
+    watched by their progress (`Route.is_slow`).
+    """
+    # The kernel takes this as TCP_USER_TIMEOUT. It covers a full queue, and a retransmission.
+    answer_s = keepalive_s * (STALL_KEEPALIVES if carries_payload else 1.5)
+    ping_s = max(_PING_BEHIND_PAYLOAD_S, answer_s) if carries_payload else answer_s
     return [
-        ("grpc.keepalive_time_ms", _ms(keepalive_s * 4 / 7)),  # then it is asked, and has the rest
-        ("grpc.keepalive_timeout_ms", _ms(keepalive_s * 3 / 7)),
-        ("grpc.http2.ping_timeout_ms", _ms(keepalive_s * 3 / 7)),  # a minute otherwise: a frozen
-        # process does not answer, though its machine does
+        ("grpc.keepalive_time_ms", _ms(keepalive_s / 2)),  # of silence, before a ping
+        ("grpc.keepalive_timeout_ms", _ms(answer_s)),
+        ("grpc.http2.ping_timeout_ms", _ms(ping_s)),  # for a frozen process, whose kernel answers
+        ("grpc.http2.bdp_probe", int(carries_payload)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.max_receive_message_length", largest_bytes),
@@ -40,6 +51,7 @@ def open_channel(
     keepalive_s: float,
     *,
     largest_bytes: int,
+    carries_payload: bool = False,
 ) -> aio.Channel:
     """Return a channel that connects again and again until it is connected.
 
@@ -48,9 +60,9 @@ def open_channel(
         largest_bytes: of an answer.
     """
     options = [
-        *_common_options(keepalive_s, largest_bytes),
+        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", _ms(keepalive_s)),  # also how long connecting may take
+        ("grpc.min_reconnect_backoff_ms", _ms(2 * keepalive_s)),  # how long connecting may take
         ("grpc.max_reconnect_backoff_ms", 1000),
         ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
         ("grpc.enable_http_proxy", 0),  # one for the web leads to no other process of a run
@@ -72,7 +84,8 @@ def new_server(
     connections: int,
     streams: int,
     calls: int,
-    handshake_s: float = 5.0,
+    handshake_s: float = 10.0,
+    carries_payload: bool = False,
 ) -> tuple[aio.Server, str]:
     """Return a server that has its port and is still to be started, and its address.
 
@@ -86,7 +99,7 @@ def new_server(
     Raises `ConfigError` if it cannot listen there.
     """
     options = [
-        *_common_options(keepalive_s, largest_bytes),
+        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
         ("grpc.http2.min_recv_ping_interval_without_data_ms", _ms(keepalive_s / 10)),
         ("grpc.http2.max_ping_strikes", 0),  # our own keepalive must never count as abuse
         ("grpc.so_reuseport", 0),  # a second process at the same port is a mistake

@@ -22,7 +22,8 @@ class Limits:
         streams_max: simultaneous messages from one peer.
         connections_max: simultaneous connections to this worker.
         header_timeout: seconds in which a new connection or message must send its header.
-        keepalive: seconds after which a transfer without progress has failed.
+        keepalive: seconds after which a transfer without progress has failed, unless the line is
+            only slow (`Route.is_slow`).
     """
 
     payload_max: float = 8 * 2**30
@@ -30,7 +31,7 @@ class Limits:
     messages_max: int = 65536
     streams_max: int = 256
     connections_max: int = 512
-    header_timeout: float = 5.0
+    header_timeout: float = 10.0
     keepalive: float = KEEPALIVE_S
 
     @property

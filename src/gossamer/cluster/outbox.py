@@ -34,8 +34,9 @@ MESSAGE, WITHDRAW = "Message", "Withdraw"
 TAKEN, WITHDRAWN = b"T", b"W"  # what a withdrawal is answered with
 WAITS = b""  # in a chunk's place: the sender lives, and sends others before
 
-_FIRST_CHUNK_BYTES, _LEAST_CHUNK_BYTES = 1 << 14, 1 << 12
-_QUICK_S, _SLOW_S = 0.02, 0.25  # a write that takes less or more changes the size of the next
+_LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
+_CHUNK_S = 0.125  # a chunk takes about so long, as the receiver sees progress in whole chunks only
+_LEAST_PACED_BYTES = 1 << 10
 _PACED_PIECE_S = 0.01  # on a line of limited rate a piece takes so long
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
 
@@ -112,7 +113,7 @@ class Sending:
         self._done: asyncio.Future[None] = loop.create_future()
         self._done.add_done_callback(_mark_read)
         self._watchdog: Watchdog | None = None
-        self._chunk_bytes = _FIRST_CHUNK_BYTES
+        self._is_attempting = False  # a stream is open
         self._begun = self._withdrawing = False
         self.is_written = False  # all of it has been handed over, in this attempt
         self._on_written: Callable[[], None] | None = None
@@ -210,7 +211,7 @@ class Sending:
         """Attempts until there is a verdict, or nothing has moved for the keepalive."""
         task = asyncio.current_task()
         assert task is not None
-        dog = self._watchdog = Watchdog(self._sender.keepalive_s, task.cancel)
+        dog = self._watchdog = Watchdog(self._sender.keepalive_s, task.cancel, self._is_excused)
         trouble = "it does not answer"
         backoff = _BACKOFF_S
         try:
@@ -243,6 +244,10 @@ class Sending:
         if verdict.kind == "refused":
             raise error_of(verdict.reason, f"worker {self._route.worker}: {verdict.text}")
 
+    def _is_excused(self, fed_at: float) -> bool:
+        """Return whether to wait on. Between attempts a peer that answers is no reason to."""
+        return self._route.is_slow(fed_at) if self._is_attempting else self._route.is_moving()
+
     def _failure(self, trouble: str) -> str:
         return (
             f"nothing moved from worker {self.header.sender} to worker {self._route.worker} for "
@@ -264,9 +269,11 @@ class Sending:
         call: aio.StreamStreamCall[bytes, bytes] = method()
         writer = asyncio.get_running_loop().create_task(self._write(call, header))
         verdict: Reply | None = None
+        self._is_attempting = True
         try:
             verdict = await self._read(call)
             if verdict.kind == "accepted":
+                self._confirm(header.num_bytes)
                 self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
             return verdict
         except RPC_ERRORS as error:
@@ -277,6 +284,7 @@ class Sending:
                 raise _Broken("the receiver ended the stream") from None
             raise
         finally:
+            self._is_attempting = False
             writer.cancel()
             if verdict is None or verdict.kind != "accepted":
                 call.cancel()
@@ -309,8 +317,15 @@ class Sending:
                     continue  # a connection that breaks again and again moves nothing
             elif not self._go.done() and self._turn is not None:
                 self._turn.end()  # there is no room for it, but perhaps for one behind it
-            self._moved = max(self._moved, reply.num_bytes)
+            self._confirm(reply.num_bytes)
             self._watchdog.feed()
+
+    def _confirm(self, num_bytes: int) -> None:
+        """Note that the receiver has so many bytes of the payload."""
+        if not self._control:
+            now = asyncio.get_running_loop().time()
+            self._route.sent.add(num_bytes - max(self._moved, 0), now)
+        self._moved = max(self._moved, num_bytes)
 
     async def _write(self, call: aio.StreamStreamCall[bytes, bytes], header: Header) -> None:
         """Header, chunks and trailer. What goes wrong with the stream, its reader sees as well."""
@@ -382,8 +397,11 @@ class Sending:
         return checksum, place
 
     def _next_chunk_bytes(self) -> int:
-        piece = self._sender.line.piece_bytes(_PACED_PIECE_S)
-        return max(_LEAST_CHUNK_BYTES // 4, int(min(self._chunk_bytes, piece)))
+        """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
+        rate = self._route.sent.recent_bytes(asyncio.get_running_loop().time())
+        fitting = min(max(rate * _CHUNK_S, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
+        piece = max(self._sender.line.piece_bytes(_PACED_PIECE_S), _LEAST_PACED_BYTES)
+        return int(min(fitting, piece))
 
     async def _pace(self, num_bytes: int) -> None:
         """Wait for the line."""
@@ -398,18 +416,11 @@ class Sending:
                 self._watchdog.feed()  # so long a wait is our own, and no stall of the peer's
 
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
-        """Write a frame; the next chunk is larger or smaller by how long that took."""
-        loop = asyncio.get_running_loop()
-        start = loop.time()
+        """Write a frame."""
         if self._control:
-            self._sender.line.charge(len(frame), start)
+            self._sender.line.charge(len(frame), asyncio.get_running_loop().time())
         await call.write(frame)
-        took_s = loop.time() - start
         self._sender.counters.bytes_sent += len(frame)
-        if took_s < _QUICK_S and len(frame) >= self._chunk_bytes:
-            self._chunk_bytes = min(2 * self._chunk_bytes, CHUNK_BYTES_MAX)
-        elif took_s > _SLOW_S:
-            self._chunk_bytes = max(self._chunk_bytes // 2, _LEAST_CHUNK_BYTES)
 
     async def _withdraw(self, error: CommError) -> None:
         """Tell the receiver, for as long as a message would be tried."""

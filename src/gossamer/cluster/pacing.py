@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 _CONTINUES_S = 0.1
@@ -62,6 +63,24 @@ class Line:
         return float("inf") if self.rate is None else self.rate * seconds
 
 
+class Meter:
+    """The bytes that have recently moved, and the time of the last. Time is passed in."""
+
+    def __init__(self) -> None:
+        self.moved_at = float("-inf")
+        self._recent_bytes = 0.0
+
+    def add(self, num_bytes: int, now: float) -> None:
+        """Count bytes that have moved."""
+        if num_bytes > 0:
+            self._recent_bytes = self.recent_bytes(now) + num_bytes
+            self.moved_at = now
+
+    def recent_bytes(self, now: float) -> float:
+        """Return the bytes of about the last second: at a steady rate, that rate."""
+        return self._recent_bytes * math.exp(self.moved_at - now)
+
+
 class Turn:
     """One message's turn to write to a peer.
 
@@ -100,10 +119,20 @@ class Watchdog:
 
     A process that was frozen itself (stopped, or starved of its core) has seen nothing of its
     peers' progress: it gives them one more period.
+
+    Args:
+        is_excused: gets the time of the last `feed` when a period is over, and again and again
+            for as long as it says that this is no stall.
     """
 
-    def __init__(self, period_s: float, on_stall: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        period_s: float,
+        on_stall: Callable[[], object],
+        is_excused: Callable[[float], bool] = lambda fed_at: False,
+    ) -> None:
         self._period_s, self._on_stall = period_s, on_stall
+        self._is_excused = is_excused
         self._loop = asyncio.get_running_loop()
         self.tripped = False
         self.fed_at = self._loop.time()
@@ -122,9 +151,11 @@ class Watchdog:
         now = self._loop.time()
         if now - self._due > self._period_s / 4:
             self.fed_at = now
-        if self.fed_at + self._period_s <= now:
-            self.tripped = True
-            self._on_stall()
-            return
         self._due = self.fed_at + self._period_s
+        if self._due <= now:
+            if not self._is_excused(self.fed_at):
+                self.tripped = True
+                self._on_stall()
+                return
+            self._due = now + self._period_s / 8
         self._timer = self._loop.call_at(self._due, self._check)

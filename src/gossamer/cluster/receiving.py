@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 from grpc import aio
@@ -20,7 +21,8 @@ from gossamer.cluster.inbox import Inbox, IncomingMessage, refusal_of
 from gossamer.cluster.letters import LetterInbox
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.outbox import RPC_ERRORS, TAKEN, WAITS, WITHDRAWN, Counters, error_of
-from gossamer.cluster.pacing import Line, Watchdog
+from gossamer.cluster.pacing import Line, Meter, Watchdog
+from gossamer.cluster.route import Route
 from gossamer.cluster.wire import (
     CHUNK_BYTES_MAX,
     NO_LIFE,
@@ -36,7 +38,7 @@ from gossamer.cluster.wire import (
 )
 
 _log = logging.getLogger(__name__)
-_PROGRESS_S = 0.2  # how often a sender hears of progress
+_PROGRESS_S = 0.2  # how often a sender hears of progress; also each time that it has doubled
 _WARNINGS_MAX = 1000  # different ones in a process's life
 _STREAMS_SLACK = 64
 
@@ -76,6 +78,7 @@ class Receiver:
 
     Args:
         name_of: gives the name in a worker's certificate.
+        route_to: gives the way to a worker.
     """
 
     worker: int
@@ -89,6 +92,9 @@ class Receiver:
     counters: Counters
     secure: bool
     name_of: Callable[[int], str]
+    route_to: Callable[[int], Route]
+    # Payload by connection, while it has streams: a header may wait behind it.
+    _connections: WeakValueDictionary[str, Meter] = field(default_factory=WeakValueDictionary)
     _streams: dict[int, int] = field(default_factory=dict)  # by sender
     _warned: set[tuple[Reason, str]] = field(default_factory=set)  # membership tests only
 
@@ -99,9 +105,10 @@ class Receiver:
         stream = _Stream()
         entry: IncomingMessage | None = None
         sender, box = -1, self.inbox
+        connection = self._connections.setdefault(context.peer(), Meter())
         try:
             try:
-                header = await self._header(context)
+                header = await self._header(context, connection)
                 sender = header.sender
                 self._streams[sender] = self._streams.get(sender, 0) + 1
                 if self._streams[sender] > 2 * (self.limits.streams_max + _STREAMS_SLACK):
@@ -142,10 +149,19 @@ class Receiver:
     def _box_of(self, header: Header) -> Box:
         return self.inbox if header.note is None else self.mailbox
 
-    async def _header(self, context: Context) -> Header:
+    async def _header(self, context: Context, connection: Meter) -> Header:
+        loop, patience_s = asyncio.get_running_loop(), self.limits.header_timeout
         try:
-            async with asyncio.timeout(self.limits.header_timeout):
-                frame = await context.read()
+            async with asyncio.timeout(None) as timeout:
+                dog = Watchdog(
+                    patience_s,
+                    lambda: timeout.reschedule(loop.time()),
+                    lambda _: loop.time() - connection.moved_at < patience_s,
+                )
+                try:
+                    frame = await context.read()
+                finally:
+                    dog.stop()
         except TimeoutError:
             raise Refused(Reason.SLOW, "no header in time") from None
         if not isinstance(frame, bytes):
@@ -192,7 +208,9 @@ class Receiver:
             raise refusal_of(entry)
         await stream.open(self._reply(context, Reply("go", entry.received, self.life)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
-        dog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled))
+        route = self.route_to(entry.header.sender)
+        route.answers()  # connects, so that the answer is known if this transfer stalls
+        dog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
         try:
             await self._fill(entry, context, dog)
             while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
@@ -213,7 +231,10 @@ class Receiver:
         assert raw is not None
         memory = raw.numpy()
         loop = asyncio.get_running_loop()
-        told_at = float("-inf")
+        told_at, told_bytes = float("-inf"), 0
+        meters = [self._connections.setdefault(context.peer(), Meter())]
+        if not entry.header.goes_first:
+            meters.append(self.route_to(entry.header.sender).received)
         while entry.received < entry.header.num_bytes:
             chunk = await context.read()
             if not isinstance(chunk, bytes):
@@ -223,8 +244,10 @@ class Receiver:
             if chunk != WAITS:
                 await self._put(entry, raw, memory, chunk)
             dog.feed()
-            if loop.time() - told_at >= _PROGRESS_S:
-                told_at = loop.time()
+            for meter in meters:
+                meter.add(len(chunk), loop.time())
+            if loop.time() - told_at >= _PROGRESS_S or entry.received > 2 * told_bytes:
+                told_at, told_bytes = loop.time(), entry.received
                 await self._reply(context, Reply("progress", entry.received))
 
     async def _put(

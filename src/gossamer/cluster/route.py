@@ -8,8 +8,9 @@ import grpc
 from grpc import aio
 
 from gossamer.cluster.certs import Credentials
-from gossamer.cluster.connections import open_channel
+from gossamer.cluster.connections import STALL_KEEPALIVES, open_channel
 from gossamer.cluster.limits import Limits
+from gossamer.cluster.pacing import Meter
 from gossamer.cluster.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_LIFE
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
@@ -26,6 +27,7 @@ class Route:
         eager_bytes: that may still be sent to the peer before it asks for them.
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: how many messages may be on their way, by whether they are control messages.
+        sent, received: payload that the peer has confirmed, and that has come from it.
     """
 
     def __init__(
@@ -38,6 +40,8 @@ class Route:
         self.eager_bytes = EAGER_BYTES_MAX
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
+        self.sent = Meter()
+        self.received = Meter()
         self._channels: dict[bool, aio.Channel] = {}
 
     def channel(self, control: bool) -> aio.Channel | None:
@@ -47,16 +51,38 @@ class Route:
         if control not in self._channels:
             self._channels[control] = open_channel(
                 self.address, self._name, self._credentials, self._limits.keepalive,
-                largest_bytes=FRAME_BYTES_MAX,
+                largest_bytes=FRAME_BYTES_MAX, carries_payload=not control,
             )  # fmt: skip
         return self._channels[control]
 
     def is_connected(self) -> bool:
         """Return whether the worker is connected, or has no known address; ask for a connection."""
+        return self.address is None or self.answers() or self.is_moving()
+
+    def answers(self) -> bool:
+        """Return whether the peer answers pings on the control connection; ask for a connection."""
         channel = self.channel(True)
         if channel is None:
-            return True
+            return False
         return channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+
+    def is_moving(self) -> bool:
+        """Return whether payload has moved to or from the peer within the keepalive."""
+        return asyncio.get_running_loop().time() - self._moved_at < self._limits.keepalive
+
+    def is_slow(self, since: float) -> bool:
+        """Return whether the line is only slow, though a transfer has stood still since then.
+
+        The transfer may wait behind other payload. Or a packet was lost where the queue is deep,
+        and takes several round trips to be replaced, while pings still get through.
+        """
+        still_s = asyncio.get_running_loop().time() - max(since, self._moved_at)
+        may_recover = still_s < STALL_KEEPALIVES * self._limits.keepalive
+        return self.is_moving() or (may_recover and self.answers())
+
+    @property
+    def _moved_at(self) -> float:
+        return max(self.sent.moved_at, self.received.moved_at)
 
     async def close(self) -> None:
         """End the connections, and what is on them."""

@@ -107,7 +107,7 @@ class GrpcTransport(Transport, Mail):
         check(self._server is None, "a transport is started once")
         receiver = Receiver(
             self.worker, self.run_id, self.life, self._limits, self.inbox, self.mailbox, self._down,
-            self._delay_s, self.counters, self._credentials is not None, self._name_of,
+            self._delay_s, self.counters, self._credentials is not None, self._name_of, self._peer,
         )  # fmt: skip
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             MESSAGE: grpc.stream_stream_rpc_method_handler(receiver.message),
@@ -118,7 +118,7 @@ class GrpcTransport(Transport, Mail):
             grpc.method_handlers_generic_handler(SERVICE, handlers),
             self._listen, self._credentials, limits.keepalive, largest_bytes=FRAME_BYTES_MAX,
             connections=limits.connections_max, streams=limits.streams_max + _STREAMS_SLACK,
-            calls=_RPCS_MAX, handshake_s=limits.header_timeout,
+            calls=_RPCS_MAX, handshake_s=limits.header_timeout, carries_payload=True,
         )  # fmt: skip
         await server.start()
         self._server = server
