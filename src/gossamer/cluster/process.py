@@ -70,6 +70,7 @@ class Process(Participant):
 
     index: int  # among those of its role
     run_id: str
+    summary: dict[str, Any] | None = None  # once its results are written
     root: Path | None = None  # its folder, where it writes
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
@@ -118,7 +119,11 @@ class Process(Participant):
 
     @abstractmethod
     def _finish(self, state: MethodState) -> dict[str, Any]:
-        """Write the results to the folder, and return the summary."""
+        """Write the results to the folder, and return the summary.
+
+        Its "failure", if it has one, says in one line why the result is spoilt. The process then
+        ends with that error, and so does the coordinator.
+        """
 
     async def _close(self) -> None:
         """Close the connections to the others."""
@@ -131,8 +136,9 @@ class Process(Participant):
 
         Raises `ConfigError` if the run refuses this process, `NonFiniteError` if training diverged
         here, `OSError` if a disk stays full, `CheckpointError` if files are damaged, `RunFailed` if
-        the coordinator is needed and cannot be reached, `TooLate` if the run ends before this
-        process could take part, and `CommError` if communication fails for good.
+        the coordinator is needed and cannot be reached or if the written result is spoilt,
+        `TooLate` if the run ends before this process could take part, and `CommError` if
+        communication fails for good.
         """
         with light_collector(), current_device(self._device):
             try:
@@ -159,7 +165,10 @@ class Process(Participant):
             await self._open(stack)
             stack.push_async_callback(self._close)
             await self._join()
-            return await self._live()
+            self.summary = summary = await self._live()
+            if failure := summary.get("failure"):
+                raise RunFailed(failure)
+            return summary
 
     def stop(self) -> None:
         """End after the present training step, and send nothing more."""
@@ -191,7 +200,7 @@ class Process(Participant):
             if state is None:
                 raise self._too_late()
             summary = await self._aside("writing its results", self._finish, state)
-            await self._tell_finished()
+            await self._tell_finished(summary.get("failure") or "")
             return summary
         except asyncio.CancelledError as cancelled:
             main.cancel()
@@ -214,12 +223,14 @@ class Process(Participant):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _tell_finished(self) -> None:
+    async def _tell_finished(self, failure: str) -> None:
         """Tell the coordinator that this process has finished; wait a while for one that restarts.
 
         It would take this process for lost, and wait for it with all who join.
         """
-        tell = partial(self._client.leave, "finished", self.finished, left_out=self.left_out)
+        tell = partial(
+            self._client.leave, "finished", self.finished, left_out=self.left_out, failure=failure
+        )
         try:
             if await tell() or self._newest_view().phase == "ended":  # before this process
                 return

@@ -175,6 +175,8 @@ def coordinator(
     if status.phase != "ended":
         but = " without --begin-again" if begin_again else ""
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
+    if status.failure:
+        raise RunFailed(f"the run has ended, but its result is spoilt: {status.failure}")
     print_note(
         f"the run has ended after {status.num_rounds} rounds; to train on, set more rounds, and "
         f"start everything again; a new run needs another --store, or --begin-again"
@@ -377,10 +379,17 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
         tell_launcher("warning", {"message": str(error)})  # which has the others' results
         return
     except (Interrupted, RunFailed) as error:
+        if process.summary is not None:  # spoilt, and written all the same
+            _tell_end(process, process.summary, tied=tied, json=json)
         if process.hangs():  # Python would wait for that thread at its exit
             print_note(f"{error}; its step has not ended")
             os._exit(130 if isinstance(error, Interrupted) else 3)
         raise
+    _tell_end(process, summary, tied=tied, json=json)
+
+
+def _tell_end(process: Process, summary: dict[str, Any], *, tied: bool, json: bool) -> None:
+    """Report that a process has written its results."""
     if tied:
         tell_launcher("end", summary)
     elif json:

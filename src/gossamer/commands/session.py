@@ -116,7 +116,10 @@ class Session(ABC):
         if self._is_stopped and len(self._finished) < len(self._workers):
             self._give_up()
             raise Interrupted("the run was stopped")
-        return await self._finish()
+        summary = await self._finish()
+        if failure := self._coordinator.status().failure:
+            raise RunFailed(f"the run has ended, but its result is spoilt: {failure}")
+        return summary
 
     async def _supervise(self) -> None:
         running = asyncio.create_task(self._supervisor.run())
@@ -214,7 +217,7 @@ class Session(ABC):
         self._record(kind, fields)
         if kind == "leaving" and fields["worker"] is None:
             self._supervisor.let_go()  # those that end in order are not started again
-        elif kind == "leaving":
+        elif kind in ("leaving", "spoilt"):
             if fields["worker"] in self._supervisor.lives:  # others have joined from elsewhere
                 self._supervisor.release(fields["worker"])
         elif kind == "lost" and fields["cause"] != "drained":
