@@ -14,6 +14,7 @@ from gossamer.cluster.export import save_model
 from gossamer.cluster.job import own_configuration
 from gossamer.cluster.own_model import OwnModel
 from gossamer.cluster.own_values import plain_parts
+from gossamer.cluster.results import write_final
 from gossamer.comm.donation import Moments
 from gossamer.methods.base import Method
 from gossamer.training.replica import Replica
@@ -64,6 +65,8 @@ class OwnWork:
 
         If its own `save_pretrained` fails, the weights alone are written, with a warning.
         """
+        if not self.method.workers_agree:  # no checkpoint has the final average
+            write_final(root, replica)
         out, model, state = root / self.result, self.own.values.model, self.own.state_dict()
         with plain_parts(model):
             try:

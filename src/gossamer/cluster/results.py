@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -20,20 +21,31 @@ def write_summary(root: Path, summary: dict[str, Any]) -> None:
     write_atomically(root / SUMMARY, to_json(summary, indent=1))
 
 
+def read_summary(root: Path) -> dict[str, Any]:
+    """Return a process's `summary.json`; empty if it is missing or damaged."""
+    try:
+        summary = json.loads((root / SUMMARY).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return summary if isinstance(summary, dict) else {}
+
+
 def set_results_aside(root: Path | None, model: str, copies: UrlCopy | None) -> None:
     """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
+    names = (model, FINAL, SUMMARY)
     if root is not None:
         aside = root / "superseded"
         shutil.rmtree(aside, ignore_errors=True)
         aside.mkdir()
-        for name in (model, SUMMARY):
-            (root / name).rename(aside / name)
+        for name in names:
+            if (root / name).exists():
+                (root / name).rename(aside / name)
     if copies is not None:
-        copies.withdraw((model, SUMMARY))
+        copies.withdraw(names)
 
 
 def write_final(root: Path, replica: Replica) -> None:
-    """Write `final.safetensors`, from which `export_averaged` makes a model with the others'.
+    """Write `final.safetensors`, the worker's parameters and buffers after the last round.
 
     Raises `OSError` where the disk is full or may not be written to; nothing half-written stays.
     """

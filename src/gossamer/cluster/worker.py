@@ -13,17 +13,20 @@ from typing import Any
 
 from gossamer.cluster.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.export import read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.journal import Journal
+from gossamer.cluster.own_work import OwnWork
 from gossamer.cluster.process import FILES_AT_MOST_S, Events, Process, Work, silent
 from gossamer.cluster.reservations import free_port, keep_place
-from gossamer.cluster.results import FINAL, write_summary
+from gossamer.cluster.results import FINAL, read_summary, write_summary
 from gossamer.cluster.tensor_file import Aside
 from gossamer.cluster.url_copy import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
+from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import shared_tensors
+from gossamer.comm.state import places_of, shared_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.donor import Donor
@@ -224,13 +227,53 @@ class WorkerProcess(Process, Worker):
         self.progress.start_clock()
         self.progress.starting = True
         assert self._ctx is not None
-        if self.root is not None:  # of a run that had ended, and goes on with more rounds
+        ends_with_average = isinstance(self.job, OwnWork) and not self._method.workers_agree
+        average = self._saved_average(state) if ends_with_average else None
+        if self.root is not None and average is None:  # the run had ended, and goes on
             (self.root / FINAL).unlink(missing_ok=True)
         with self._taped(self._ctx, moments_of=self._moments_of):
             try:
                 await super()._run_method(state)
             finally:
                 await self._finish_writing()
+        if average is not None:
+            await self._aside("loading the final average", self._load_average, average)
+        elif ends_with_average:
+            await self._run_as_member(self._average_models())
+            await self._settle()
+
+    async def _average_models(self) -> None:
+        """Replace this worker's model by the mean of all: its user has no other to go on with.
+
+        The checkpoints keep the worker's own values, from which a longer run continues.
+        Raises `TooLate` if the others have finished without this worker.
+        """
+        ctx, view = self._ctx, self._newest_view()
+        assert ctx is not None
+        if self._out_of_sync is not None:
+            raise self._out_of_sync
+        late = {entry.worker for entry in view.entries if entry.start == "over"}
+        if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
+            raise self._too_late()
+        ctx.end_method()
+        workers = await average_replicas(ctx, ctx.planned_round(ctx.num_rounds))
+        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
+            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+
+    def _saved_average(self, state: MethodState) -> Path | None:
+        """Return the file with the final average, if this worker has finished this run before."""
+        if self.root is None or state.rounds_completed < self.job.training.rounds:
+            return None
+        summary, path = read_summary(self.root), self.root / FINAL
+        is_same_run = summary.get("run_id") == self.run_id
+        is_same_round = summary.get("rounds_completed") == state.rounds_completed
+        return path if is_same_run and is_same_round and path.is_file() else None
+
+    def _load_average(self, path: Path) -> None:
+        for place, values in zip(
+            places_of(self._replica, {}).values(), read_vectors(path), strict=True
+        ):
+            place.copy_(values)
 
     async def _begin(self) -> MethodState:
         if self.progress.began_s is not None or self._took_donation:
@@ -433,6 +476,8 @@ class WorkerProcess(Process, Worker):
             "schema_version": 1,
             "worker": self.worker,
             "run_id": self.run_id,
+            "generation": self._entered.generation,
+            "left_out": list(self.left_out),
             "method": self.job.method.name,
             "rounds_completed": progress.rounds_completed,
             "train_loss": loss,

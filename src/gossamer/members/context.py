@@ -168,6 +168,11 @@ class WorkerContext(Outlet, Mail):
         other.course = None
         return other
 
+    def end_method(self) -> None:
+        """Make later averages plain means: without codec, tape, or weights by batch size."""
+        self.encoding, self.course = Encoding(), None
+        self._settings = self._settings.model_copy(update={"batch_sizes": None})
+
     @property
     def computes_beside(self) -> bool:
         """Return whether arithmetic is done beside the event loop."""

@@ -38,12 +38,13 @@ def dismiss(membership: Membership, worker: int | None) -> int:
         if seat.worker not in membership.leaving:
             # Beside syncers rounds are each worker's own.
             own = seat.round_started + 1 if membership.plan.num_syncers else first
-            log.dismiss(seat.worker, own)
+            if own < membership.plan.num_rounds:  # or it would miss the final average
+                log.dismiss(seat.worker, own)
     everybody = range(len(membership.seats))
     membership.leaving |= set(everybody) if worker is None else {worker}
     membership.revision += 1
     planned = [log.first_without(seat.worker) for seat in workers if seat.phase == "running"]
-    return max(planned, default=first)
+    return min(max(planned, default=first), membership.plan.num_rounds)
 
 
 def is_dismissed(view: View, worker: int, round_index: int) -> bool:

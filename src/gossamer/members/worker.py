@@ -108,7 +108,18 @@ class Worker(Participant):
         assert self._ctx is not None
         settle(state, self._replica)
         self._ctx.encoding = self._method.encoding(state)
-        self._running = asyncio.create_task(self._method.run(self._ctx, state), name="method")
+        await self._run_as_member(self._method.run(self._ctx, state))
+        if state.rounds_completed < self._ctx.num_rounds:
+            raise RunFailed(
+                f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "
+                f"{self._ctx.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
+                f"end"
+            )
+        await self._settle()
+
+    async def _run_as_member(self, work: Coroutine[Any, Any, None]) -> None:
+        """Do work with the others. Raises `OutOfSync` as soon as they give this worker up."""
+        self._running = asyncio.create_task(work, name="method")
         try:
             await self._running
         except (asyncio.CancelledError, Stopped):
@@ -117,13 +128,6 @@ class Worker(Participant):
             raise self._out_of_sync from None
         finally:
             self._running = None
-        if state.rounds_completed < self._ctx.num_rounds:
-            raise RunFailed(
-                f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "
-                f"{self._ctx.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
-                f"end"
-            )
-        await self._settle()
 
     async def _settle(self) -> None:
         """Wait until all that was sent, to joiners too, has arrived or has failed."""

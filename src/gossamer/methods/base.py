@@ -220,6 +220,14 @@ class Method(Settings):
         return False
 
     @property
+    def workers_agree(self) -> bool:
+        """Return whether all workers hold the same model after each round, whatever fails.
+
+        If not, a run with `gm.join` ends with an average over all of them.
+        """
+        return False
+
+    @property
     def compresses(self) -> bool:
         """Return whether the codec sends fewer bits than fp32 has."""
         return self.codec not in (PLAIN, "fp32")

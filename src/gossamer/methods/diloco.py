@@ -91,6 +91,10 @@ class DiLoCo(Method):
     outer_momentum: float = outer_momentum()
 
     @property
+    def workers_agree(self) -> bool:
+        return type(self).run is DiLoCo.run  # with another loop they may not
+
+    @property
     def rounded_for_joiners(self) -> dict[str, Writing]:
         rounds = self.compresses and type(self).run is DiLoCo.run  # another loop would not
         return (_ROUNDED if rounds else {}) | super().rounded_for_joiners

@@ -39,6 +39,10 @@ class LocalSGD(Method):
     name: ClassVar[str] = "local_sgd"
     sends: ClassVar[Sends | None] = Sends(averages=True)
 
+    @property
+    def workers_agree(self) -> bool:
+        return type(self).run is LocalSGD.run  # with another loop they may not
+
     async def run(self, ctx: Context, state: MethodState) -> None:
         async for round_ in ctx.rounds(state):
             parameters = await ctx.compute(CommonVectors, ctx, ctx.replica.parameters)
