@@ -24,7 +24,7 @@ from gossamer.errors import RunFailed, TooLate
 from gossamer.methods import Method, build_method
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:(going on with run|the run is over|the final average of the models is without worker 2)"
+    "ignore:(going on with run|the coordinator holds run|the run is over|the final average)"
 )
 
 State = dict[str, Tensor]

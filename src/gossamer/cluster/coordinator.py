@@ -262,7 +262,9 @@ class Coordinator:
             for watcher in self._watchers.values():
                 watcher.set()
         stopped = membership.is_stopping and not any(seat.alive for seat in membership.seats)
-        if membership.phase == "ended" or stopped:
+        # Workers that come back after the last round may still have to average their models.
+        runs = any(seat.role == "worker" and seat.phase == "running" for seat in membership.seats)
+        if (membership.phase == "ended" and not runs) or stopped:
             self.ended.set()
         for ping in membership.take_pings():
             self._start_task(self._ping(ping))

@@ -248,17 +248,26 @@ class WorkerProcess(Process, Worker):
         The checkpoints keep the worker's own values, from which a longer run continues.
         Raises `TooLate` if the others have finished without this worker.
         """
-        ctx, view = self._ctx, self._newest_view()
+        ctx = self._ctx
         assert ctx is not None
         if self._out_of_sync is not None:
             raise self._out_of_sync
+        self._check_none_finished()
+        ctx.end_method()
+        try:
+            workers = await average_replicas(ctx, ctx.planned_round(ctx.num_rounds))
+        except OutOfSync:
+            self._check_none_finished()  # if one has, there is no run left to join again
+            raise
+        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
+            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+
+    def _check_none_finished(self) -> None:
+        """Raise `TooLate` if another worker has ended with the run's model."""
+        view = self._newest_view()
         late = {entry.worker for entry in view.entries if entry.start == "over"}
         if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
             raise self._too_late()
-        ctx.end_method()
-        workers = await average_replicas(ctx, ctx.planned_round(ctx.num_rounds))
-        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
-            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
 
     def _saved_average(self, state: MethodState) -> Path | None:
         """Return the file with the final average, if this worker has finished this run before."""
