@@ -1359,12 +1359,13 @@ def test_beside_syncers_a_joiner_goes_on_with_its_donor_however_far_the_others_a
     assert entry is not None and (entry.start, entry.donor, entry.round) == ("donor", 0, 4)
 
 
-def test_a_syncer_without_its_state_waits_and_takes_nobodys() -> None:
+def test_a_syncer_without_its_state_starts_from_the_learners() -> None:
     rig = _rig_with_syncer()
     _join_as_syncer(rig, 2, nonce="e")
     rig.attach(2)
-    assert phases(rig) == ["running", "running", "waiting"]
-    assert "has no checkpoint of the run" in note_of(rig.members)
+    assert phases(rig) == ["running"] * 3
+    entry = rig.members.seats[2].entry
+    assert entry is not None and entry.start == "learners"
 
 
 def test_a_syncer_that_was_killed_before_its_first_save_begins_anew() -> None:
@@ -1385,7 +1386,8 @@ def test_a_syncer_that_was_killed_before_its_first_save_begins_anew() -> None:
     _lose_syncer(rig)
     _join_as_syncer(rig, 2, nonce="b")
     rig.attach(2)
-    assert phases(rig) == ["running", "running", "waiting"]
+    entry = rig.members.seats[2].entry
+    assert entry is not None and entry.start == "learners"
 
 
 def test_workers_that_begin_again_find_a_syncer_that_runs_on() -> None:

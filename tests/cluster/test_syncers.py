@@ -24,7 +24,9 @@ from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.join import join
 from gossamer.cluster.syncer import SyncerProcess
 from gossamer.comm.donation import digest
+from gossamer.comm.letters import LOST
 from gossamer.comm.state import shared_tensors
+from gossamer.commands.launching import first_round
 from gossamer.config import load_recipe
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
@@ -158,6 +160,20 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
             "update of the syncer that is back",
             lambda learner: min(newest(learner, "position")["versions"]) > max(entered["versions"]),
         )
+
+
+def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster: Start) -> None:
+    run = cluster(**{**LOOSE, "workers": 1})
+    run.start_all()
+    has_merged(run.syncers[0], 0, 20)
+    run.syncers[0].kill()
+    shutil.rmtree(run.folder / "syncer-000")
+    syncer = run.start_syncer()
+    has_merged(syncer, 0, 20)
+    # Its merges follow those that were lost, and none is of the seed's values.
+    versions = {version for saved in syncer.find("durable") for version in saved["versions"]}
+    assert min(versions - {LOST}) > 10
+    assert "from the values of worker 0" in syncer.wait("warning", count=2)["message"]
 
 
 def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_killed(
@@ -319,9 +335,8 @@ def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
     assert cli.run([*resume, "--workers", "3"]) == cli.USER_MISTAKE
     assert "resumed with as many workers as it had, 2, not with 3" in capsys.readouterr().err
     merged = out / "syncer-000"
-    merged.rename(tmp_path / "aside")
-    assert cli.run(resume) == cli.USER_MISTAKE
-    assert "has no checkpoint of syncer 0" in capsys.readouterr().err
+    merged.rename(tmp_path / "aside")  # it would start again from the learners' values
+    assert first_round(out, 2, rounds, syncers=1) == (run_id, max(newest.values()))
     shutil.rmtree(merged, ignore_errors=True)
     (tmp_path / "aside").rename(merged)
 

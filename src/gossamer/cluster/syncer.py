@@ -1,9 +1,9 @@
 """A syncer process: it merges the workers' results until the workers have ended.
 
 It is not a member of rounds and passes no boundaries. It saves each merge to its disk before it
-sends the result to the workers, and continues from there when it is started again. No other process
-has that state. So a syncer that has lost its files waits, while the workers go on training. One
-that was killed before it had saved anything starts from the seed.
+sends the result to the workers, and continues from there when it is started again. A syncer that
+has lost its files starts again from a learner's values (`MethodState.note_lost`). One that was
+killed before it had saved anything starts from the seed.
 """
 
 from __future__ import annotations
@@ -121,6 +121,12 @@ class SyncerProcess(Process):
             state = await self._aside("loading a merge", self._checkpoints.load, state)
             self._events("back", {"merge": entry.round})
         else:
+            if entry.start == "learners":
+                state.note_lost()
+                self._warn(
+                    f"{self.root} has no checkpoint of the run: this syncer starts again from the "
+                    f"values that the others have"
+                )
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
         self.progress.rounds_completed = 1  # see `gossamer.members.seats.Seat`

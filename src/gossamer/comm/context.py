@@ -21,7 +21,7 @@ from torch import Tensor
 from gossamer.comm.ledger import own_bytes
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
-from gossamer.errors import WorkerFaulty
+from gossamer.errors import RunFailed, WorkerFaulty
 
 if TYPE_CHECKING:
     from gossamer.comm.coding import Encoding
@@ -73,6 +73,17 @@ class MethodState:
 
     def note_rounded(self) -> None:
         """Note that the tensors have come from a donor with fewer bits than that one holds."""
+
+    def note_lost(self) -> None:
+        """Mark a syncer's initial state as a placeholder, because its checkpoints are lost.
+
+        `Method.run_syncer` then has to get the values from a worker before it merges. Raises
+        `RunFailed` if the method cannot do that.
+        """
+        raise RunFailed(
+            "this syncer has no checkpoint of the run, and its method cannot start again from a "
+            "worker's values; start it where its folder is (--out)"
+        )
 
 
 @dataclass(frozen=True, slots=True)

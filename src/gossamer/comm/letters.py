@@ -37,6 +37,7 @@ NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
 """The payload of letters whose note says everything."""
 
 COUNTS = range(2**63)  # what the numbers of a note usually are
+LOST = -1  # the version of values that a syncer has lost with its disk; older than all others
 _DOUBLINGS_MAX = 10
 
 

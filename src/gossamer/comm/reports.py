@@ -42,6 +42,15 @@ def send_report(ctx: LetterContext, step: int, times: StepTimes) -> None:
         ctx.post(syncer, "report", NOTHING, step=step, note=(times.median_ns(),), traffic=CONTROL)
 
 
+def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
+    """Warn once that a syncer has taken a learner's values for its own."""
+    ctx.warn_once(
+        "restored",
+        f"syncer {ctx.worker - ctx.num_workers} has no checkpoint of the run's latest merges: it "
+        f"starts again from the values of worker {learner}, with an outer momentum of zero",
+    )
+
+
 class Unmerged:
     """Warns once of a learner that trains, and of which nothing gets into a merge."""
 
@@ -230,6 +239,8 @@ class Reports:
         step: int,
         part: int,
         answer: Callable[[int], Letter | None],
+        *,
+        kind: str = "pull",
     ) -> list[Letter]:
         """Ask learners for a fragment, and return the answers that come in time, by learner.
 
@@ -242,13 +253,14 @@ class Reports:
 
         Args:
             answer: takes a learner's newest answer, if one has come.
+            kind: of the letters that ask.
         """
         ctx, began_s, answers = self._ctx, self._ctx.now(), dict[int, Letter]()
         due_s = ctx.deadline if self._in_step else self._due_steps * self.estimate().step_s
         asked, to_ask = list[int](), list(learners)
         while True:
             for learner in to_ask:
-                ctx.post(learner, "pull", NOTHING, step=step, note=(part,), traffic=CONTROL)
+                ctx.post(learner, kind, NOTHING, step=step, note=(part,), traffic=CONTROL)
             asked += to_ask
             for learner in asked:
                 letter = answer(learner)

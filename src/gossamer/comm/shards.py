@@ -14,6 +14,9 @@ merges its fragments; one that is back asks for what it has missed. Letters may 
 syncers may for a moment both believe that they are in charge. So a result names the values that it
 is a step from, by a checksum: a syncer that holds others asks for the whole fragment, and takes
 part with weight zero until it has it. Of two copies the one with the later merge stays.
+
+A syncer that has lost a fragment, and gets no copy from another, takes the values that a learner
+has last received (`restore`).
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Coding
-from gossamer.comm.letters import NOTHING, Letter, LetterContext, newest
+from gossamer.comm.letters import LOST, NOTHING, Letter, LetterContext, newest
 from gossamer.comm.shown import check_finite
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
@@ -89,6 +92,19 @@ def answer_pull(
         ctx.post(home, "relayed", payload, step=pull.step, part=part.index, note=(*note, pull.src))
 
 
+def answer_restore(
+    ctx: LetterContext, request: Letter, part: Fragment, received: Tensor, note: tuple[int, int]
+) -> None:
+    """Give a syncer that has lost a fragment the values that a learner has last received.
+
+    Args:
+        received: [P].
+        note: their version, and the tokens of all learners as last heard.
+    """
+    payload = gather(received, part.slices)
+    ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
+
+
 class ByFragment:
     """A syncer that has fragments of its own, and all learners."""
 
@@ -117,6 +133,33 @@ class ByFragment:
         if given.is_meta or not self._ctx.encoding.is_exact:  # see `answer_pull`
             return given
         return gather(self._state.point, part.slices).sub_(given)
+
+    def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
+        """Return whether a fragment is lost, or is from an old copy of the syncer's disk.
+
+        Args:
+            cycle: steps between two merges of it. One merge may be lost with a damaged checkpoint,
+                and is made again.
+        """
+        version = int(self._state.versions[part.index])
+        return version == LOST or any(answer.note[0] > version + cycle for answer in answers)
+
+    def awaits_copy(self, part: Fragment) -> bool:
+        """Return whether to leave another syncer one more cycle to send an outdated fragment."""
+        return False
+
+    def received(self, learner: int, part: Fragment) -> Letter | None:
+        """Take a learner's newest `answer_restore`, if one has come."""
+        ctx, like = self._ctx, self._state.point[: part.numel]
+        return newest(ctx, learner, "received", numbers=2, like=like, part=part.index, coding=AS_IS)
+
+    def restore(self, part: Fragment, received: Letter) -> None:
+        """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
+        state, version = self._state, received.note[0]
+        if version > int(state.versions[part.index]):
+            scatter(state.point, part.slices, received.payload)
+            scatter(state.momentum, part.slices, torch.zeros_like(received.payload))
+            state.versions[part.index] = version
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
         """Return a merged outer gradient as all syncers will have it."""
@@ -154,6 +197,7 @@ class ByLearner(ByFragment):
         self._coding = Coding(self._encoding.codec)
         self._marks: dict[int, int] = {}  # by fragment, where known: see `_mark`
         self._sought: dict[int, int] = {}  # by fragment: a version that may be lost
+        self._awaited: set[int] = set()  # see `awaits_copy`
         self._result: tuple[int, Tensor] | None = None  # mark before the merge, and the payload
         self._handlers = {
             "relayed": self._relay,
@@ -176,7 +220,7 @@ class ByLearner(ByFragment):
         return [syncer for syncer in self._ctx.present_syncers() if syncer != self._ctx.worker]
 
     def _version(self, part: Fragment) -> int:
-        return int(self._state.versions[part.index])
+        return max(0, int(self._state.versions[part.index]))  # a lost one has the seed's values
 
     def _content(self, part: Fragment) -> Tensor:
         """Return a fragment's values and momentum."""
@@ -221,6 +265,18 @@ class ByLearner(ByFragment):
                 note = (version, steps, tokens) if is_alike else (version, 0, 0)
                 given.append(replace(answer, note=note))
         return given
+
+    def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
+        return super().is_outdated(part, (), cycle)  # later merges come from the other syncers
+
+    def awaits_copy(self, part: Fragment) -> bool:
+        is_first = part.index not in self._awaited
+        self._awaited.add(part.index)
+        return is_first and bool(self._others())
+
+    def restore(self, part: Fragment, received: Letter) -> None:
+        super().restore(part, received)
+        self._marks.pop(part.index, None)
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
         written = self._encoding.coding(f"merged.{part.index}", delta).of(delta)

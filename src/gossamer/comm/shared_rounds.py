@@ -59,6 +59,11 @@ class Tally:
     def __init__(self, ctx: LetterContext, trained: dict[str, int]) -> None:
         self._ctx, self._trained = ctx, trained
         self._told = sum(trained.values()) if ctx.continues else 0
+        self._at_least = 0
+
+    def raise_to(self, total: int) -> None:
+        """Count at least a sum that a learner has heard before this syncer lost its state."""
+        self._at_least = max(self._at_least, total)
 
     def update(self) -> None:
         """Take what learners have told, and tell them the sum where it has grown."""
@@ -74,6 +79,10 @@ class Tally:
                 self._close(name)
             trained[name] = letter.note[0]
         total = sum(trained.values())
+        # When all that are here have told theirs, the rest is of learners that are gone.
+        if total < self._at_least and connected.keys() <= trained.keys():
+            trained[_LEFT] = trained.get(_LEFT, 0) + self._at_least - total
+            total = self._at_least
         if total > self._told:
             self._told = total
             for learner in connected.values():

@@ -26,7 +26,6 @@ from gossamer.members.messages import Role
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import sample_lines
 from gossamer.report.run_folder import RunFolder
-from gossamer.shell import gossamer_command
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
@@ -294,7 +293,7 @@ def first_round(
 
     Beside syncers each worker goes on from its own newest checkpoint: the latest of these.
 
-    Raises `ConfigError` where workers have checkpoints of a run, and a syncer has none of it, and
+    Raises `ConfigError` where workers have checkpoints of a run, and a syncer those of another, and
     where only the folders of further workers have its newest state.
     """
     from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
@@ -316,13 +315,7 @@ def first_round(
     for index in range(syncers):
         own = syncer_folder(folder, index)
         merged = SyncerCheckpoints(own).offer()
-        if not merged.numbers:
-            raise ConfigError(
-                f"{own} has no checkpoint of syncer {index}, and no other process has its state: "
-                f"restore the folder, or start the run again: "
-                f"{gossamer_command('launch', folder / 'config.toml')}"
-            )
-        if merged.run_id not in run_ids:  # it would wait to the end, and merge nothing
+        if merged.numbers and merged.run_id not in run_ids:  # the coordinator would refuse it
             raise ConfigError(
                 f"{own} belongs to another run than the workers' folders; restore the right one"
             )

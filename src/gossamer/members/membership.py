@@ -618,13 +618,12 @@ class Membership:
         for seat in self.seats:
             if seat.phase != "waiting" or not seat.attached or seat.worker in self.leaving:
                 continue
-            if seat.role == "syncer":  # nobody else has what it has merged; without it, it waits
+            if seat.role == "syncer":
+                seat.phase = "running"
                 if seat.checkpoint_rounds:
-                    seat.phase = "running"
                     self.enter(seat, "checkpoint", max(seat.checkpoint_rounds))
-                elif seat.never_saved:  # so it has merged nothing
-                    seat.phase = "running"
-                    self.enter(seat, "seed")
+                else:
+                    self.enter(seat, "seed" if seat.never_saved else "learners")
                 continue
             if cut_from(self.seats, seat):
                 continue

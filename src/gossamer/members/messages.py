@@ -39,7 +39,7 @@ Role = Literal["worker", "syncer"]
 # lost       gone, or given up
 Phase = Literal["waiting", "joining", "running", "finished", "lost"]
 RunPhase = Literal["gathering", "running", "ended"]
-Start = Literal["wait", "seed", "checkpoint", "donor", "over"]
+Start = Literal["wait", "seed", "checkpoint", "donor", "learners", "over"]
 LeaveCause = Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
 
 
@@ -114,6 +114,7 @@ class Entry(Message):
     seed         from the run's seed, round 0
     checkpoint   from its own checkpoint of `round` completed rounds
     donor        from `donor`, at the boundary before `round`; `attempt` counts the donors asked
+    learners     a syncer that has lost its checkpoints: from what the learners have last received
     over         the run ends before it could take part
 
     `generation` counts how often the run has begun again from checkpoints. It is saved in each of

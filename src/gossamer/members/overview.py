@@ -68,12 +68,6 @@ def note_of(membership: Membership) -> str:
             )
         return _who_is_missing(membership, ready)
     waiting = [s for s in seats if s.phase == "waiting" and s.attached]
-    without = [s.worker - plan.num_workers for s in waiting if s.role == "syncer"]
-    if membership.phase == "running" and without:
-        return (
-            f"syncer {without[0]} has no checkpoint of the run, and nobody else has what it had "
-            f"merged: start it where its folder is (--out); until then nothing is merged there"
-        )
     running = [s for s in seats if s.phase == "running"]
     starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
     if starting and any(s.waiting_for_peer for s in running):

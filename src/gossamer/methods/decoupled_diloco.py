@@ -51,7 +51,8 @@ Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a rep
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
             it has it, so that no token is merged twice. When the syncer dies learners train on; it
-            returns with its last checkpoint, made before each broadcast, and tells all of it. Where
+            returns with its last checkpoint, made before each broadcast, and tells all of it. One
+            that has lost its checkpoints takes what a learner has last received, with v = 0. Where
             syncers divide the learners, the next one does the work of one that is away. A
             learner that diverges sends nothing more. One that returns has a donor's state, and
             counts from zero; what its death cost is recorded (`lost_tokens`), but where nothing is
@@ -71,9 +72,16 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.letters import Letter, LetterContext, newest, payload_of, with_letters
-from gossamer.comm.reports import Reports, StepTimes, Unmerged, send_report
-from gossamer.comm.shards import LEARNERS_MAX, ByFragment, ByLearner, answer_pull, in_charge
+from gossamer.comm.letters import LOST, Letter, LetterContext, newest, payload_of, with_letters
+from gossamer.comm.reports import Reports, StepTimes, Unmerged, send_report, warn_of_restoring
+from gossamer.comm.shards import (
+    LEARNERS_MAX,
+    ByFragment,
+    ByLearner,
+    answer_pull,
+    answer_restore,
+    in_charge,
+)
 from gossamer.comm.shared_rounds import SharedRounds, Tally
 from gossamer.comm.state import make_room
 from gossamer.errors import ConfigError
@@ -141,6 +149,9 @@ class SyncerState(MethodState):
     step: int = 0
     newest: int | None = None
     trained: dict[str, int] = field(default_factory=dict)
+
+    def note_lost(self) -> None:
+        self.versions.fill_(LOST)
 
 
 class DecoupledDiLoCo(Method):
@@ -341,6 +352,13 @@ class DecoupledDiLoCo(Method):
             part = fragments[due]
             learners = await reports.gather(step, grace=self.grace)
             answers = await reports.pull(learners, step, due, partial(shards.answer, part=part))
+            if shards.is_outdated(part, answers, self.inner_steps):
+                received = await self._restore(ctx, shards, reports, part, answers)
+                if received is None:
+                    state.step = step
+                    continue
+                if tally is not None:
+                    tally.raise_to(received.note[1])
             # Later than its last merge, even if another syncer has made that, and counts ahead.
             state.step = max(step, int(state.versions[due]) + 1)
             make_room(state, learners)
@@ -357,6 +375,26 @@ class DecoupledDiLoCo(Method):
             await ctx.checkpoint(state)  # before anybody is told: what is merged stays merged
             shards.hand_on(part, state.step)
             self._broadcast(ctx, state, shards, part, state.step)
+
+    async def _restore(
+        self,
+        ctx: LetterContext,
+        shards: ByFragment,
+        reports: Reports,
+        part: Fragment,
+        answers: list[Letter],
+    ) -> Letter | None:
+        """Restore a fragment from the learner with its latest merge; None if nothing has come."""
+        if not answers or shards.awaits_copy(part):
+            return None
+        ahead = max(answers, key=lambda answer: answer.note[0])
+        take = partial(shards.received, part=part)
+        came = await reports.pull((ahead.src,), ahead.step, part.index, take, kind="restore")
+        received = max(came, key=lambda letter: letter.note[0], default=None)
+        if received is not None:
+            shards.restore(part, received)
+            warn_of_restoring(ctx, received.src)
+        return received
 
     def _shards(
         self, ctx: LetterContext, state: SyncerState, fragments: tuple[Fragment, ...]
@@ -425,11 +463,12 @@ class DecoupledDiLoCo(Method):
         self, ctx: LetterContext, state: SyncerState, shards: ByFragment, part: Fragment, step: int
     ) -> None:
         """Tell the syncer's learners of a fragment, as of a global step."""
-        p = part.index
+        p, version = part.index, int(state.versions[part.index])
+        if version == LOST:
+            return
         payload = payload_of(ctx, gather(state.point, part.slices))
         learners = shards.learners()
         make_room(state, learners)
-        version = int(state.versions[p])
         merged_in, merged_tokens = state.merged_in[p].tolist(), state.merged_tokens[p].tolist()
         for learner in learners:
             note = (version, merged_in[learner], merged_tokens[learner])
@@ -504,6 +543,11 @@ class _Learner:
                     state.pulled[p] = state.step
                     if state.asked[p] < 0:
                         state.asked[p] = pull.step
+                lost = newest(ctx, syncer, "restore", numbers=1, within=range(len(self.fragments)))
+                if lost is not None:
+                    part = self.fragments[lost.note[0]]
+                    version = int(state.versions[part.index])
+                    answer_restore(ctx, lost, part, state.anchor, (version, state.trained))
             seen = await ctx.mail(seen)
 
     def receive(self) -> None:

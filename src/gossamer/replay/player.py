@@ -260,6 +260,8 @@ class Player:
             state = method.init_syncer(replica, self._job.training.workers)
             if about["start"] == "checkpoint":
                 return self._checkpoint(self._merge).restore(replica, type(state))
+            if about["start"] == "learners":
+                state.note_lost()
             self._keep(state, self._merge)
             return state
         blank = method.init(replica)

@@ -28,7 +28,8 @@ Symbols     paper    here                  unit / shape     default  where the d
 Departures  c = 0 of the paper's delayed Nesterov: a momentum is used once, in full. Speeds are
             measured while training, and the server tells each worker its H_i with the model. The
             paper's learning rate schedule goes by the server's steps, here by a worker's rounds.
-            Outer gradients are not weighted by H_i. Buffers are each worker's.
+            Outer gradients are weighted by `train.batch_sizes`, and not by H_i. Buffers are each
+            worker's.
 
             DiLoCo's lr = 0.7 and mu = 0.9 are not the defaults: outer gradients are up to M
             arrivals old, and with them unstable on a quadratic loss whose optimum the inner steps
@@ -47,20 +48,25 @@ Fails       a worker that has no answer within the deadline trains on; its next 
             the worker goes on from the server's model. So each counts at most once. When the server
             dies, it returns with its last checkpoint, made before each answer. A worker that
             returns asks for the server's model first. One that diverges sends nothing more.
+            A server that has lost its checkpoints takes a worker's anchor, with v = A = 0. An outer
+            gradient whose answer was lost before that may then count twice.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
+from gossamer.comm.coding import AS_IS
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.letters import (
     COUNTS,
+    LOST,
     NOTHING,
     Letter,
     LetterContext,
@@ -70,6 +76,7 @@ from gossamer.comm.letters import (
     with_letters,
 )
 from gossamer.comm.news import Row, steps_by_speed
+from gossamer.comm.reports import warn_of_restoring
 from gossamer.comm.shown import check_finite
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -123,6 +130,9 @@ class AsyncServerState(MethodState):
     answers: int = 0
     sender: int = -1
     asked: int = 0
+
+    def note_lost(self) -> None:
+        self.arrivals = LOST
 
 
 class AsyncDiLoCo(Method):
@@ -196,6 +206,9 @@ class AsyncDiLoCo(Method):
                 return
             seen = await ctx.mail(seen, left_s)
             answer = newest(ctx, server, "model", numbers=4, like=parameters)
+            if (lost := newest(ctx, server, "restore", numbers=0)) is not None:
+                anchor = state.anchor.clone()
+                ctx.post(server, "received", anchor, step=lost.step, note=(state.version,))
         state.doublings = next_doublings(state.doublings, ctx.now() - began_s, ctx.deadline)
         ctx.encoding.settle("delta", is_merged=0 <= state.taken < answer.note[1])
         _, state.taken, state.version, state.steps = answer.note
@@ -222,14 +235,43 @@ class AsyncDiLoCo(Method):
             seen = await ctx.mail(seen)
             for worker in range(ctx.num_workers):
                 hello = newest(ctx, worker, "hello", numbers=0)
-                if hello is not None:
+                if hello is not None and await self._has_model(ctx, state, hello, 0):
                     self._answer(ctx, state, worker, hello.step)
                 letter = newest(ctx, worker, "delta", numbers=4, like=state.point, within=_NOTED)
-                if letter is not None:
+                if letter is not None and await self._has_model(ctx, state, letter, letter.note[1]):
                     for name, value in self._take(ctx, state, letter).items():
                         ctx.record(name, float(value))
                     await ctx.checkpoint(state)  # before the answer: what is merged stays merged
                     self._answer(ctx, state, worker, letter.step)
+
+    async def _has_model(
+        self, ctx: LetterContext, state: AsyncServerState, letter: Letter, version: int
+    ) -> bool:
+        """Return whether the server has a model to answer a letter with, after restoring it.
+
+        Args:
+            version: of the sender's model. One arrival may be lost with a damaged checkpoint.
+        """
+        if state.arrivals != LOST and version <= state.arrivals + 1:
+            return True
+        worker, seen, until_s = letter.src, 0, ctx.now() + ctx.deadline
+        take = partial(newest, ctx, worker, "received", numbers=1, like=state.point, coding=AS_IS)
+        # On a slow link the answer to an earlier request may have come since.
+        if (received := take()) is None:
+            ctx.post(worker, "restore", NOTHING, step=letter.step, traffic=CONTROL)
+        while received is None:
+            if ctx.now() >= until_s or worker not in {*ctx.connected(), *ctx.joining()}:
+                return False
+            seen = await ctx.mail(seen, until_s - ctx.now())
+            received = take()
+        if received.note[0] > state.arrivals:
+            state.point.copy_(received.payload)
+            state.momentum.zero_()
+            state.pending.zero_()
+            state.taken.fill_(UNKNOWN)
+            state.arrivals = received.note[0]
+            warn_of_restoring(ctx, worker)
+        return True
 
     def _take(self, ctx: LetterContext, state: AsyncServerState, letter: Letter) -> dict[str, int]:
         """Apply a worker's outer gradient by one outer step, unless part of it is in the model.
@@ -239,6 +281,8 @@ class AsyncDiLoCo(Method):
         worker, (taken, version, samples, step_ns) = letter.src, letter.note
         state.step_ns[worker] = step_ns
         state.sender, state.asked = worker, letter.step
+        if int(state.taken[worker]) == UNKNOWN:  # lost with the server's disk
+            state.taken[worker] = max(0, taken)
         if taken != int(state.taken[worker]):  # it has not received the model with its last one
             return {"refused_samples": samples}
         records = {"merged_samples": samples, "staleness": state.arrivals - version}
@@ -248,7 +292,7 @@ class AsyncDiLoCo(Method):
             state.point,
             state.momentum,
             state.pending,
-            letter.payload,
+            self._weighted(ctx, worker, letter.payload),
             learning_rate=self.outer_learning_rate,
             momentum=self.outer_momentum,
             delay=self.delay or ctx.num_workers,
@@ -256,11 +300,17 @@ class AsyncDiLoCo(Method):
         )
         return records
 
+    def _weighted(self, ctx: LetterContext, worker: int, delta: Tensor) -> Tensor:
+        """Scale an outer gradient in place by the worker's batch size over the mean one."""
+        total = sum(ctx.weight(m) for m in range(ctx.num_workers))
+        share = ctx.weight(worker) * ctx.num_workers / total
+        return delta if share == 1 else delta.mul_(share)
+
     def _answer(self, ctx: LetterContext, state: AsyncServerState, worker: int, asked: int) -> None:
         """Send the model as it is now to the worker that has asked, in its letter `asked`."""
         state.answers += 1
         steps = self._steps_of(ctx, state, worker)
-        note = (asked, int(state.taken[worker]), state.arrivals, steps)
+        note = (asked, max(0, int(state.taken[worker])), state.arrivals, steps)
         payload = payload_of(ctx, state.point.clone())  # Theta goes on meanwhile
         ctx.post(worker, "model", payload, step=state.answers, note=note)
 

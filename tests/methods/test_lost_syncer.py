@@ -1,0 +1,115 @@
+"""A syncer that has lost its disk, or has an old copy of it, goes on from a learner's values."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import fields
+from typing import Any
+
+import pytest
+import torch
+
+from gossamer.comm.context import Context, MethodState
+from gossamer.measure.settings import Measure
+from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults import CrashAt, Faults, LeaveAt
+from gossamer.sim.network import Network
+from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.training.problems import TinyMLP
+from gossamer.training.settings import Training
+from harnesses.listeners import Warnings
+
+WORKERS = 2
+CRASH_S = 25.5
+
+
+def run(
+    method: Method, *, crashing: tuple[int, ...], faults: Any = None, **training: Any
+) -> tuple[SimulationResult, list[str]]:
+    """Return the result and the warnings of a run in which these syncers are away for 3 s."""
+    crashes = [CrashAt(worker=WORKERS + s, start=CRASH_S, return_after=3.0) for s in crashing]
+    heard = Warnings()
+    result = simulate(
+        method=method,
+        task=TinyMLP(num_hidden=4, dtype=torch.float64),
+        training=Training(workers=WORKERS, rounds=12, learning_rate=0.02, **training),
+        network=Network(bandwidth="10Gbit/s", latency="1ms", deadline="10s"),
+        timing=Timing(step_time=1.0),
+        faults=Faults(crashes=tuple(crashes), **(faults or {})),
+        measure=Measure(every=0),
+        listener=heard,
+    )
+    return result, heard.said
+
+
+def forgetful(kind: type[Method], *, disk: str) -> type[Method]:
+    """Return the method with syncers that return with no disk ("lost") or their first ("old")."""
+    first: dict[int, MethodState] = {}
+
+    class Forgetful(kind):  # type: ignore[valid-type, misc]
+        async def run_syncer(self, ctx: Context, state: MethodState) -> None:
+            if ctx.worker not in first:
+                first[ctx.worker] = copy.deepcopy(state)
+            else:
+                for field in fields(state):
+                    setattr(state, field.name, getattr(first[ctx.worker], field.name))
+                if disk == "lost":
+                    state.note_lost()
+            await super().run_syncer(ctx, state)
+
+    return Forgetful
+
+
+SHARDS = {"fragments": 2, "syncers": 2}
+COPIES = {**SHARDS, "syncers_divide": "learners"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "crashing", "disk"),
+    [
+        (AsyncDiLoCo, {}, (0,), "lost"),
+        (AsyncDiLoCo, {}, (0,), "old"),
+        (DecoupledDiLoCo, {"fragments": 1}, (0,), "lost"),
+        (DecoupledDiLoCo, {"fragments": 2}, (0,), "old"),
+        (DecoupledDiLoCo, {"fragments": 2, "codec": "bf16"}, (0,), "lost"),
+        (DecoupledDiLoCo, {"fragments": 2, "quorum": 2}, (0,), "lost"),
+        (DecoupledDiLoCo, SHARDS, (1,), "lost"),
+        (DecoupledDiLoCo, COPIES, (0, 1), "lost"),
+    ],
+)
+def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
+    kind: type[Method], given: dict[str, Any], crashing: tuple[int, ...], disk: str
+) -> None:
+    """Without momentum nothing is lost. A small outer rate would keep a return to the seed."""
+    given = {"inner_steps": 4, "outer_momentum": 0.0, "outer_learning_rate": 0.2, **given}
+    kept, _ = run(kind(**given), crashing=crashing)
+    lost, warnings = run(forgetful(kind, disk=disk)(**given), crashing=crashing)
+    start = simulate(
+        method=kind(**given),
+        task=TinyMLP(num_hidden=4, dtype=torch.float64),
+        training=Training(workers=WORKERS, rounds=1, learning_rate=1e-12),
+    )
+    moved = (kept.parameters - start.parameters).norm()
+    assert (lost.parameters - kept.parameters).norm() < 0.2 * moved
+    assert sum("starts again from the values of worker" in w for w in warnings) == len(crashing)
+
+
+def test_where_syncers_hold_copies_another_one_gives_the_momentum_too() -> None:
+    given = {"inner_steps": 4, **COPIES}
+    kept, _ = run(DecoupledDiLoCo(**given), crashing=(0,))
+    lost, warnings = run(forgetful(DecoupledDiLoCo, disk="lost")(**given), crashing=(0,))
+    assert (lost.parameters - kept.parameters).norm() < 0.02 * kept.parameters.norm()
+    assert not warnings  # no learner was asked
+
+
+def test_the_tokens_of_learners_that_have_left_still_count() -> None:
+    given: dict[str, Any] = {
+        "crashing": (0,),
+        "faults": {"leaves": (LeaveAt(worker=1, start=20.0),)},
+        "tokens": 70 * TinyMLP().units_per_batch,
+    }
+    kept, _ = run(DecoupledDiLoCo(inner_steps=4), **given)
+    lost, _ = run(forgetful(DecoupledDiLoCo, disk="lost")(inner_steps=4), **given)
+    # What was trained while the syncer was away and restoring may be trained once more.
+    assert 0 <= lost.summary["samples"] - kept.summary["samples"] <= 6 * TinyMLP().units_per_batch
