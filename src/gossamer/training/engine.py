@@ -45,6 +45,15 @@ Number = float | Tensor
 """A number, or a scalar that a device has yet to compute."""
 
 
+def _units_of(task: Task, training: Training) -> tuple[str, int]:
+    """Return the unit in which training is counted, and how many a whole batch has."""
+    if isinstance(task, Counts):
+        return task.unit, task.units_per_batch
+    if training.batch_sizes is not None:  # merges weigh workers by these counts
+        return "samples", training.batch_size
+    return "batches", 1
+
+
 @dataclass(frozen=True, slots=True)
 class EvalReport:
     """Mean held-out loss, and the task's own metrics (mean over the evaluation batches)."""
@@ -90,8 +99,7 @@ class Engine:
             if training.compile:
                 compile_model(self.model, self.device)
         self.buffer_layout = BufferLayout.of(self.model)
-        self.unit = task.unit if isinstance(task, Counts) else "batches"
-        self.units_per_batch = task.units_per_batch if isinstance(task, Counts) else 1
+        self.unit, self.units_per_batch = _units_of(task, training)
         if training.tokens is not None:
             self.total_steps = training.steps_for_tokens(self.units_per_batch)
         self._parameters = dict(self.model.named_parameters())
