@@ -11,11 +11,11 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.tags import RENEWAL, Tag
+from gossamer.comm.tags import QUERY, RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag
@@ -75,6 +75,16 @@ class Average:
         self.renewed()
 
 
+class Extender(Protocol):
+    """Extends the waits for peers that make progress; see `gossamer.members.patience`."""
+
+    def hear(self, src: int, tag: Tag, payload: Tensor) -> None:
+        """Take a message of the kind `QUERY`."""
+
+    def extend(self, src: int, after_s: float) -> float | None:
+        """Return until when a wait for `src` goes on, if that is later than `after_s`."""
+
+
 P = TypeVar("P", bound=Parcel)
 
 
@@ -83,6 +93,7 @@ class Mailbox(Generic[P]):
 
     def __init__(self, worker: int) -> None:
         self._worker = worker
+        self.extender: Extender | None = None
         self._parcels: dict[Key, P] = {}
         self._waiting: dict[Key, asyncio.Future[P]] = {}
         self._waits_since: dict[Key, float] = {}
@@ -114,6 +125,8 @@ class Mailbox(Generic[P]):
         parcel.state, tag = "arrived", parcel.key[1]
         if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
+        if tag.kind == QUERY and self.extender is not None and parcel.payload is not None:
+            self.extender.hear(parcel.key[0], tag, parcel.payload)
         self._hand_over(parcel)
         self._note_newest(parcel)
 
@@ -246,12 +259,15 @@ class Mailbox(Generic[P]):
         average = self._averages.get(tag[:3])
         is_absent = self._newest.get((src, tag.kind), ())[:2] < (tag.round_index, tag.step)
         # A timer may be early by rounding, so the time alone does not tell of a renewal.
-        if average is not None and (until_s := average.until_s) > max(loop.time(), renewed_s):
+        after_s = max(loop.time(), renewed_s)
+        if average is not None and (until_s := average.until_s) > after_s:
             self._timers[key] = loop.call_at(until_s, self._expire, key, timeout_s, until_s)
         elif average is not None and average.absent is not None and is_absent:
             average.absent(key, timeout_s)
             timeout_s = average.deadline_s
             self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
+        elif self.extender is not None and (later_s := self.extender.extend(src, after_s)):
+            self._timers[key] = loop.call_at(later_s, self._expire, key, timeout_s, later_s)
         else:
             self._give_up(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
 

@@ -11,6 +11,9 @@ from typing import NamedTuple
 STATE_KINDS = ("join", "start")
 """Kinds of messages that hand a state over, which no membership of a round is part of."""
 
+QUERY = "query"
+"""The kind of the messages that ask a peer whether it makes progress, and of its answers."""
+
 RENEWAL = 1 << 30
 """The phase of an empty message: its sender is still receiving the payload of an average."""
 

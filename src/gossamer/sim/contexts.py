@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from gossamer.comm.context import MethodState
+from gossamer.comm.context import MethodState, Outgoing
 from gossamer.members.context import WorkerContext
 from gossamer.members.log import MemberLog
+from gossamer.members.patience import Patience
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer
@@ -47,6 +48,23 @@ def new_context(
         cuts_averages=run.settings.cuts_averages,
         training=run.engine.training,
     )
+
+
+def patience_of(
+    run: RunState, place: int, is_working: Callable[[], bool], warn: Callable[[str, str], None]
+) -> Patience:
+    """Return a new `Patience` of the worker at `place`, which hears its queries from now on."""
+
+    def send(message: Outgoing) -> None:
+        now_ns = run.loop.time_ns()
+        if run.plan.hangs[place].covered_until(now_ns) <= now_ns:  # it is not frozen
+            run.post.send(place, message, 0)  # with no bytes, so that no transfer takes longer
+
+    patience = Patience(
+        place, run.deadline_s, run.stats[place], send=send, is_working=is_working, warn=warn
+    )
+    run.post.boxes[place].extender = patience
+    return patience
 
 
 def _ignore(round_index: int, name: str, value: float) -> None:

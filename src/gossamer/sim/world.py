@@ -14,6 +14,7 @@ from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, Wo
 from gossamer.members.overview import note_of
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
+from gossamer.sim.contexts import patience_of
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.ending import Ending
 from gossamer.sim.fault_plan import Crash
@@ -141,6 +142,8 @@ class World:
             mine = saved.places[worker]
             if mine.absence is not None:
                 return await self._return(worker, mine.absence)
+            # In the saved run it worked until then, and those that were ahead waited for it.
+            patience_of(self.state, worker, lambda: True, lambda topic, message: None)
             await sleep_until_ns(mine.time_ns)
             blank = self.state.method.init(self.state.replicas[worker])
             state = mine.state(type(blank))
