@@ -22,6 +22,7 @@ from gossamer.errors import ConfigError, nearest
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.base import training_of
+from gossamer.migrations.recipes import upgrade_method, upgrade_recipe, upgrade_recipe_file
 from gossamer.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.references import located, reference_to
 from gossamer.settings import Settings, explain
@@ -168,7 +169,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     Raises `ConfigError` for a missing file, bad TOML, an unknown key or a wrong value.
     """
     path = find_recipe(path)
-    tables = _for_chosen_method(read_toml(path), overrides)
+    tables = _for_chosen_method(upgrade_recipe_file(read_toml(path)), overrides)
     return build_recipe(apply_overrides(tables, overrides), base=path.parent)
 
 
@@ -222,6 +223,7 @@ def _build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     values = {name: _with_located_classes(table, base) for name, table in values.items()}
     if "network" in values:
         values["network"] = read_network(values["network"], base)
+    values = upgrade_recipe(values)
     _refuse_unknown_keys(values)
     if "method" not in values:
         raise ConfigError(
@@ -318,15 +320,16 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     if name not in METHODS and name not in PRESETS and (own := _OWN_CLASS.match(text)):
         name, written = own.groups(default="")
         name = located(name, base or Path.cwd())
-    with _named(f"--method {text!r}"):
-        kind, preset = find_method(name)
-    shared = _shared_settings(type(recipe.method), kind, dict(recipe.method))
     given: dict[str, Any] = {}
     for pair in filter(None, split_outside_brackets(written)):
         key, equals, literal = pair.partition("=")
         if not equals or not key.strip():
             raise ConfigError(f"--method {text!r}: NAME:key=value,key=value expected; got {pair!r}")
         given[key.strip()] = parse_value(literal)
+    name, given = upgrade_method(name, given)
+    with _named(f"--method {text!r}"):
+        kind, preset = find_method(name)
+    shared = _shared_settings(type(recipe.method), kind, dict(recipe.method))
     _refuse_unknown_method_keys(name, kind, given)
     method = parse_method({"name": name, **shared, **preset, **given})
     train = recipe.train
@@ -389,17 +392,6 @@ def _table(values: object, name: str) -> dict[str, Any]:
     return dict(values)
 
 
-# Settings that both worlds have, by the names that they had in `[cluster]` alone.
-_RENAMED = {
-    "cluster.rate": "network.bandwidth, with run.play = true (for the rate of a real link there is "
-    "`gossamer worker --rate`)",
-    "cluster.delay": "network.latency, with run.play = true",
-    "cluster.pace": "run.play, which also imitates network.bandwidth and network.latency",
-    "cluster.checkpoint_every": "run.checkpoint_every",
-    "cluster.rejoin_moments": "faults.rejoin_moments",
-}
-
-
 def _refuse_unknown_keys(values: Mapping[str, Any]) -> None:
     """Unknown keys of the top level and of the sections; deeper ones are pydantic's to find."""
     known: dict[str, list[str]] = {"seed": []}
@@ -414,8 +406,6 @@ def _refuse_unknown_keys(values: Mapping[str, Any]) -> None:
         if not isinstance(section, Mapping) or name not in known:
             continue  # refused later: no table, or an unknown method or task
         for key in section:
-            if (now := _RENAMED.get(f"{name}.{key}")) is not None:
-                raise ConfigError(f"{name}.{key}: is now {now}")
             if key not in known[name]:
                 raise ConfigError(_unknown(f"{name}.{key}", known[name], known))
 

@@ -30,7 +30,8 @@ TRAINING_INTERFACE = {
     f"gossamer.training.{name}" for name in ("buffers", "layout", "replica", "settings", "task")
 }
 FOUNDATION = {
-    f"gossamer.{name}" for name in ("errors", "references", "seeding", "settings", "units")
+    f"gossamer.{name}"
+    for name in ("errors", "migrations", "references", "seeding", "settings", "units")
 }
 
 # A layer and what it may import; a name covers everything below it.
@@ -47,6 +48,9 @@ MAY_IMPORT = {
         "gossamer.mixing",
         "gossamer.outer",
     },
+    "migrations": PURE
+    | {"importlib", "json", "logging", "pathlib", "sys", "types", "safetensors", "torch"}
+    | {"gossamer.errors", "gossamer.migrations"},
 }
 
 # A layer and what it must never import.

@@ -69,11 +69,6 @@ def recipe_of(**sections: Any) -> Recipe:
     [
         ({"coordinator": "nowhere"}, r"^cluster: an address is HOST:PORT"),
         ({"listen": "127.0.0.1:99999"}, r"^cluster: an address is HOST:PORT"),
-        ({"rate": "1Gbit/s"}, r"^cluster.rate: is now network.bandwidth, .*run.play = true"),
-        ({"delay": "1s"}, r"^cluster.delay: is now network.latency, .*run.play = true"),
-        ({"pace": True}, r"^cluster.pace: is now run.play"),
-        ({"checkpoint_every": 3}, r"^cluster.checkpoint_every: is now run.checkpoint_every"),
-        ({"rejoin_moments": "keep"}, r"^cluster.rejoin_moments: is now faults.rejoin_moments"),
         ({"restart": 3}, r"^cluster.restart: unknown setting; did you mean 'cluster.restarts'"),
         ({"min_workers": 0}, r"^cluster.min_workers: .*got 0"),
     ],

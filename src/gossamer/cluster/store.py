@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.migrations.stores import upgrade_store
 
 APPLICATION_ID = 0x476F7373  # "Goss"
 SCHEMA_VERSION = 1
@@ -44,6 +45,18 @@ COMMIT;
 def address_file(store: Path) -> Path:
     """Return the file beside a store that has the address of its coordinator while that runs."""
     return Path(f"{store}{ADDRESS_SUFFIX}")
+
+
+def check_store_version(path: Path) -> None:
+    """Raise `UnknownVersion` where the store that is about to be removed is another release's."""
+    try:
+        with path.open("rb") as file:
+            header = file.read(100)  # SQLite's; opening the database would write beside it
+    except OSError:
+        return
+    version, application = (int.from_bytes(header[at : at + 4]) for at in (60, 68))
+    if application == APPLICATION_ID and version != SCHEMA_VERSION:
+        raise UnknownVersion.of(path, version, [SCHEMA_VERSION])
 
 
 class Store:
@@ -89,15 +102,12 @@ class Store:
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         (application,) = self._db.execute("PRAGMA application_id").fetchone()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if tables == 0 and application in (0, APPLICATION_ID):
+        if tables == 0 and application in (0, APPLICATION_ID) and version in (0, SCHEMA_VERSION):
             self._db.executescript(_SCHEMA)
         elif application != APPLICATION_ID:
             raise ConfigError(f"{self.path} is an SQLite file of another program")
         elif version != SCHEMA_VERSION:
-            raise CheckpointError(
-                f"{self.path} has schema {version}, and this version of gossamer reads "
-                f"{SCHEMA_VERSION}"
-            )
+            raise UnknownVersion.of(self.path, version, [SCHEMA_VERSION])
         # Takes the lock, which stays until the process ends.
         self._db.executescript("BEGIN IMMEDIATE; COMMIT;")
 
@@ -105,11 +115,12 @@ class Store:
         """Return the newest version, None if nothing was saved. Raises `CheckpointError`."""
         try:
             row = self._db.execute("SELECT document FROM state").fetchone()
-            return None if row is None else _document(row[0])
+            document = None if row is None else _document(row[0])
         except (sqlite3.DatabaseError, ValueError) as error:
             raise CheckpointError(
                 f"{self.path} cannot be read: {error}; remove it: {_WITHOUT}"
             ) from None
+        return None if document is None else upgrade_store(document)
 
     def save(
         self,

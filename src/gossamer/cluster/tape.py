@@ -31,7 +31,7 @@ from typing import Any, TypeVar
 
 from gossamer.comm.letters import Letter
 from gossamer.comm.tags import Tag
-from gossamer.errors import CommError, GossamerError, Interrupted, kind_of
+from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
 from gossamer.members.course import Key
 
 R = TypeVar("R")
@@ -94,11 +94,22 @@ class Tape:
         if self._has_failed:
             return
         try:
+            self._check_version()
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
             _cut_torn_line(self._file)
-        except OSError as error:
+        except (OSError, UnknownVersion) as error:
             self._fail(error)
+
+    def _check_version(self) -> None:
+        """Raise `UnknownVersion` where another release has begun the file."""
+        try:
+            with self.path.open("rb") as file:
+                version = json.loads(file.readline())["process"]["version"]
+        except (FileNotFoundError, ValueError, KeyError, TypeError):  # new, or torn by a kill
+            return
+        if version != TAPE_VERSION:
+            raise UnknownVersion.of(self.path, version, [TAPE_VERSION])
 
     def _close(self) -> None:
         if self._file is not None:
@@ -108,7 +119,7 @@ class Tape:
     def _tell(self, line: dict[str, Any]) -> None:
         self._lines.append(json.dumps(line, separators=(",", ":")))
 
-    def _fail(self, error: OSError) -> None:
+    def _fail(self, error: Exception) -> None:
         self._has_failed = True
         self._close()
         self._warn(f"cannot write {self.path}: {error}; this run cannot be replayed")

@@ -68,6 +68,10 @@ class Ledger:
         """Return all cells, sorted."""
         return [LedgerEntry(*key, *cell) for key, cell in sorted(self._cells.items())]
 
+    def of_sender(self, sender: int) -> list[LedgerEntry]:
+        """Return the cells of what one worker has sent, sorted."""
+        return [entry for entry in self.entries() if entry.sender == sender]
+
     def total(
         self,
         *,

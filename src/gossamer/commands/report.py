@@ -10,6 +10,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, check_ending, print_json, print_note
 from gossamer.errors import ConfigError
+from gossamer.migrations.flags import report_files
 
 if TYPE_CHECKING:
     from gossamer.report.plots import Kind
@@ -56,6 +57,7 @@ def report(
     pdf: PdfOption = None,
     trace: TraceOption = None,
     json: JsonOption = False,
+    plots: Annotated[bool | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Print a table of runs, and write a page with interactive figures.
 
@@ -76,6 +78,7 @@ def report(
     from gossamer.report.run_folder import write_file
     from gossamer.report.tables import comparison_table, stdout_console
 
+    out, png = report_files(runs[0], out, png, plots=plots)
     check_ending("--out", out, ".html")
     pictures: dict[Kind, Path | None] = {"png": png, "svg": svg, "pdf": pdf}
     for kind, file in pictures.items():
@@ -87,7 +90,7 @@ def report(
     if trace is not None:
         files[trace] = chrome_trace(records)
     is_asked_for = out is not None or bool(files)
-    if out is not None or not files:
+    if out is not None or not (files or plots is False):
         files |= _page(records, out, runs)
     written = [str(path) for path, content in files.items() if content]
     if empty := [str(path) for path, content in files.items() if not content]:

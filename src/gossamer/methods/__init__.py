@@ -32,7 +32,11 @@ from gossamer.methods.rivals.slowcal_sgd import SlowcalSGD
 from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
+from gossamer.migrations.names import keep_modules
+from gossamer.migrations.recipes import upgrade_method
 from gossamer.references import load_class
+
+keep_modules()
 
 METHODS: dict[str, type[Method]] = {
     method.name: method
@@ -104,6 +108,7 @@ def build_method(name: str, values: dict[str, Any]) -> Method:
 
     Raises `ConfigError` naming the nearest known name, or the faulty hyperparameter.
     """
+    name, values = upgrade_method(name, values)
     kind, preset = find_method(name)
     return kind(**{**preset, **values})
 

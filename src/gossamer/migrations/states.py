@@ -7,7 +7,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-RESIDUAL = "residual"  # its one vector of error feedback, among today's `MethodState.residuals`
+# By the module of a method's loop: today's name of its one vector of error feedback.
+_RESIDUALS = {
+    **dict.fromkeys(("diloco", "eager_diloco"), "outer"),
+    **dict.fromkeys(("data_parallel", "minibatch_sgd", "minibatch_asgd"), "gradient"),
+    **dict.fromkeys(("local_sgd", "local_momentum", "slowmo"), "average"),
+    **dict.fromkeys(("fedac", "slowcal_sgd"), "points"),
+}
 
 
 def upgrade_state(
@@ -20,8 +26,6 @@ def upgrade_state(
         tensors: a worker's state is in those whose names begin with "state.".
     """
     scalars, tensors = dict(scalars), dict(tensors)
-    if "state.residual" in tensors:
-        tensors[f"state.residuals.{RESIDUAL}"] = tensors.pop("state.residual")
     if kind == "LearnerState" and "state.versions" in tensors:
         versions = tensors["state.versions"]
         tensors["state.heard"] = versions.clone()
@@ -29,3 +33,32 @@ def upgrade_state(
     if kind == "AcceleratedGASLoCState":
         scalars.pop("news", None)  # speeds of workers, which equal local steps do not depend on
     return scalars, tensors
+
+
+def split_residual(method: Any, state: Any, layout: Any) -> None:
+    """Move a state's one `residual` to `residuals`, which has a vector for each average.
+
+    A loop of the user's own keeps it, as it passes that vector to its averages itself.
+    """
+    package, _, module = type(method).run.__module__.rpartition(".")
+    if not isinstance(state.residual, Tensor) or not package.startswith("gossamer.methods"):
+        return
+    whole = state.residual
+    if module in _RESIDUALS:
+        parts = {_RESIDUALS[module]: whole}
+    elif module == "local_mixvr":
+        iterate, average, estimator = whole.chunk(3)
+        points = torch.cat([iterate, average]) if method.anytime_averaging else iterate
+        parts = {"points": points, "estimator": estimator}
+    elif module == "factored_gossip":
+        point, delta = whole.chunk(2)
+        if method.mix2_subset is not None:
+            delta = torch.cat([delta[s] for s in layout.select(method.mix2_subset)])
+        parts = {"mix1": point, "mix2": delta}
+    elif module == "streaming_diloco":
+        fragments = method.cut(layout)
+        parts = {f"outer.{f.index}": torch.cat([whole[s] for s in f.slices]) for f in fragments}
+    else:
+        return
+    state.residuals |= {name: part.clone() for name, part in parts.items()}
+    state.residual = None

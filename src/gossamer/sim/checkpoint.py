@@ -60,6 +60,8 @@ from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.fingerprint import first_difference
 from gossamer.members import saved as stored
+from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
 from gossamer.sim.flow import Flow
 from gossamer.sim.lifetime import Absence, Lifetime
 from gossamer.sim.post import flow_from_json, flow_to_json, of_earlier_round
@@ -67,7 +69,7 @@ from gossamer.sim.run_state import RunState
 from gossamer.training.devices import host_copy
 
 SCHEMA_VERSION = 4
-VERSIONS = (SCHEMA_VERSION,)  # that are read
+VERSIONS = (1, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
@@ -312,6 +314,8 @@ def load_checkpoint(path: Path, header: str) -> Saved:
     document = read_sealed(folder)
     if "header" not in document:
         raise CheckpointError(f"{folder} is no checkpoint of a simulation")
+    if is_old := is_unsealed(document):
+        document = upgrade_simulation(document, json.loads(header))
     difference = first_difference(_decisive(document["header"]), _decisive(json.loads(header)))
     if difference is not None:
         raise ConfigError(
@@ -321,12 +325,12 @@ def load_checkpoint(path: Path, header: str) -> Saved:
         **document["begun"],
         round_index=document["round"],
         time_ns=document["time_ns"],
-        places={int(p): _load_place(folder, int(p), m) for p, m in document["places"].items()},
+        places={int(p): _load_place(folder, document, p) for p in document["places"]},
         history=document["history"],
         ledger=[LedgerEntry(*entry) for entry in document["ledger"]],
         later=document["later"],
-        letters=(document["letters"], _read(folder / "letters.safetensors")),
-        observed=(document["observed"], _read(folder / "observed.safetensors")),
+        letters=(document["letters"], {} if is_old else _read(folder / "letters.safetensors")),
+        observed=(document["observed"], {} if is_old else _read(folder / "observed.safetensors")),
     )
 
 
@@ -365,12 +369,15 @@ def _read(path: Path) -> dict[str, Tensor]:
         raise CheckpointError(f"{path} cannot be read: {error}") from None
 
 
-def _load_place(folder: Path, place: int, saved: dict[str, Any]) -> SavedPlace:
+def _load_place(folder: Path, document: dict[str, Any], place: str) -> SavedPlace:
+    saved = document["places"][place]
+    tensors = _read(folder / f"{_name_of(int(place), is_syncer=saved['syncer'])}.safetensors")
+    if is_unsealed(document):
+        saved, tensors = upgrade_place(document, saved, tensors)
     absence = saved["absence"]
-    name = _name_of(place, is_syncer=saved["syncer"])
     return SavedPlace(
         time_ns=saved["time_ns"],
-        tensors=_read(folder / f"{name}.safetensors"),
+        tensors=tensors,
         scalars=saved["state"],
         absence=None if absence is None else Absence(**absence),
         letters=saved["letters"],

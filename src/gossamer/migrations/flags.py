@@ -1,0 +1,24 @@
+"""Flags of the first release's commands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gossamer.migrations.notices import tell
+
+
+def report_files(
+    run: Path, out: Path | None, png: Path | None, *, plots: bool | None
+) -> tuple[Path | None, Path | None]:
+    """Return `--out` and `--png` of `gossamer report`, given `--plots` or a folder as `--out`."""
+    folder = run
+    if out is not None and not out.suffix:
+        folder, out = out, out / "report.html"
+        tell(f"--out now names the page itself: --out {out}")
+    if plots:
+        tell("--plots is now --out FILE.html with --png FILE.png")
+        return out or folder / "report.html", png or folder / "loss_over_time.png"
+    if plots is False:
+        tell("--no-plots: no page is written; pictures now need --png, --svg or --pdf")
+        return None, png
+    return out, png
