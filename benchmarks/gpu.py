@@ -10,6 +10,7 @@ exit status is 1 where something does not hold.
 - speed: tokens per second of inner steps in fp32 and bf16, compiled and not
 - memory: what a simulation takes beside the plan that it prints before
 - replicas: inner steps per second of one replica and of many on the device
+- commands: each command that takes a recipe ends well with the device in it
 - waiting: how often an inner step waits for the device, of a recipe and of `gm.join`
 - site: two GPUs with `fully_shard` as one worker (with --device cpu, two processes)
 """
@@ -20,14 +21,17 @@ import argparse
 import inspect
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -44,6 +48,45 @@ LOSS_TOLERANCE = 2e-3  # relative, after some dozen steps in fp32
 STEPS = 20  # of a round of a site
 SITE_AT_MOST_S = 600
 MEMORY_TOLERANCE = 0.3  # of the plan, which estimates activations
+
+
+RECIPE = """
+[task]
+name = "text"
+model = "llama-pico"
+eval_sequences = 2
+probe_sequences = 1
+[train]
+workers = 2
+rounds = 2
+batch_size = 2
+sequence_length = 16
+device = "{device}"
+[method]
+name = "{method}"
+inner_steps = {steps}
+[measure]
+every = 1
+"""
+# Command lines; those of one row run at the same time. Each needs only files of earlier rows.
+COMMANDS = (
+    ("train plain.toml --out trained",),
+    ("sample trained --length 8",),
+    ("sensitivity plain.toml --set method.name=GlobalM1 --set train.workers=4",),
+    ("compare plain.toml --method diloco --method gasloc --out compared",),
+    ("plan time plain.toml --method diloco --out planned",),
+    ("launch plain.toml --out launched",),
+    ("replay launched --out replayed",),
+    (
+        "coordinator merged.toml --listen {address}",
+        "syncer merged.toml --join {address} --out started",
+        "worker merged.toml --join {address} --index 0 --out started",
+        "worker merged.toml --join {address} --index 1 --out started",
+    ),
+    ("replay started merged.toml",),
+    ("reproduce gasloc/one-step --recipe plain.toml --results reproduced.jsonl",),
+)
+COMMAND_AT_MOST_S = 600
 
 
 class NotRunError(Exception):
@@ -209,11 +252,68 @@ def waiting(bench: Bench) -> dict[str, Any]:
     }  # fmt: skip
 
 
+def _free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return f"127.0.0.1:{free.getsockname()[1]}"
+
+
+def commands(bench: Bench) -> dict[str, Any]:
+    """Each command that takes a recipe, as a user starts it."""
+    with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
+        failed = run_commands(Path(folder), str(bench.device))
+    return {"failed": failed, "holds": not failed}
+
+
+def run_commands(folder: Path, device: str) -> dict[str, str]:
+    """Run `COMMANDS` in a folder, and return the last output of those that fail."""
+    recipes = {
+        "plain.toml": RECIPE.format(device=device, method="diloco", steps=1),
+        "merged.toml": RECIPE.format(device=device, method="decoupled_diloco", steps=4),
+    }
+    for name, text in recipes.items():
+        (folder / name).write_text(text, encoding="utf-8")
+    failed: dict[str, str] = {}
+    for row in COMMANDS:
+        address = _free_address()
+        failed |= _run_together([line.format(address=address) for line in row], folder)
+    return failed
+
+
+def _run_together(lines: list[str], folder: Path) -> dict[str, str]:
+    """Run command lines until all have ended or one has failed, which the others may wait for."""
+    with ExitStack() as stack:
+        running = {}
+        for line in lines:
+            log = stack.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8"))
+            command = [sys.executable, "-m", "gossamer", *line.split()]
+            process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            running[line] = process, log
+        ends_s, expected = time.monotonic() + COMMAND_AT_MOST_S, 0
+        while running:
+            time.sleep(0.05)
+            for line, (process, log) in list(running.items()):
+                if line.startswith("reproduce") and not expected and _has_reproduced(folder):
+                    process.send_signal(signal.SIGINT)  # all of its runs would take an hour
+                    expected = 130
+                if process.poll() == expected:
+                    del running[line]
+                elif process.returncode is not None or time.monotonic() > ends_s:
+                    log.seek(0)
+                    return {line: f"exit code {process.returncode}: {log.read()[-2000:]}"}
+    return {}
+
+
+def _has_reproduced(folder: Path) -> bool:
+    results = folder / "reproduced.jsonl"
+    return results.is_file() and results.stat().st_size > 0
+
+
 @contextmanager
 def _coordinator(steps: int) -> Iterator[str]:
     """A run of one worker and two rounds."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = _free_address()
     command = [sys.executable, "-m", "gossamer", "coordinator", "--listen", address]
     command += ["--method", f"diloco:inner_steps={steps}", "--workers", "1", "--rounds", "2"]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -330,7 +430,7 @@ def _nothing() -> Iterator[str]:
 
 
 PARTS: dict[str, Callable[[Bench], dict[str, Any]]] = {
-    part.__name__: part for part in (losses, speed, memory, replicas, join, waiting, site)
+    part.__name__: part for part in (losses, speed, memory, replicas, commands, join, waiting, site)
 }
 
 

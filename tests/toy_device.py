@@ -183,13 +183,17 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
         if not isinstance(value, torch.Tensor):
             return value
         own = known.get(id(value))  # of an operation in place
-        return ToyTensor(value) if own is None else own
+        if own is None:
+            own = ToyTensor(value)
+            own.left = device is None and True in places
+        return own
 
     given = {name: raw(value) for name, value in options.items()}
     if device is not None:
         given["device"] = CPU
     values = [raw(value) for value in args]
-    if len({tensor.left for tensor in known.values()}) > 1:
+    places = {tensor.left for tensor in known.values()}
+    if len(places) > 1:
         raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and cpu")
     result = func(*values, **given)
     return wrapped(result) if device is None or _is_toy(device) else result

@@ -506,7 +506,7 @@ def test_a_full_disk_is_no_traceback(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(RunFolder, "write_summary", full)
-    outcome = gossamer("train", "recipe.toml", "--out", "o")
+    outcome = gossamer("train", "recipe.toml", "--out", "o", "--set", "train.device=cpu")
     assert outcome.code == 3
     assert outcome.err.splitlines() == [
         "error: [Errno 28] No space left on device",

@@ -8,8 +8,10 @@ The device computes with the bits of the CPU, so each run has to give what it gi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,15 +25,20 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.job import Job
+from gossamer.cluster.site_group import GroupSite
+from gossamer.cluster.syncer import SyncerProcess
 from gossamer.cluster.worker import WorkerProcess
+from gossamer.commands.launching import LaunchPlan, Measurer
+from gossamer.config import load_recipe
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
+from gossamer.report.run_folder import RunFolder
 from gossamer.seeding import torch_stream
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.batches import moved
+from gossamer.training.batches import each_tensor, moved
 from gossamer.training.convex import HardConvex
 from gossamer.training.engine import Engine
 from gossamer.training.finite_sums import LogisticRegression
@@ -39,7 +46,7 @@ from gossamer.training.images import ImageTask
 from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.text import TextTask
-from toy_device import Module, ToyTensor
+from toy_device import Module, ToyTensor, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])
 
@@ -207,6 +214,54 @@ def test_shipped_tasks(name: str) -> None:
         assert_same(on_toy, on_cpu)
 
 
+@contextmanager
+def default_device(name: str) -> Iterator[None]:
+    torch.set_default_device(name)
+    try:
+        yield
+    finally:
+        torch.set_default_device(None)
+
+
+@pytest.mark.parametrize("device", ["toy", "cpu"])
+def test_a_default_device_changes_no_simulation(device: str, tmp_path: Path) -> None:
+    """With a codec, votes, letters, a donor's state, and a checkpoint that is read again."""
+    for method in (gm.DiLoCo(inner_steps=2, codec="int4"), gm.DecoupledDiLoCo(inner_steps=4)):
+        saved = {"checkpoint_every": 1, "checkpoint_dir": tmp_path / method.name}
+        expected = run(method, "cpu", task=TinyMLP(), rounds=5, faults=CRASH)
+        with default_device("toy"):
+            whole = run(method, device, task=TinyMLP(), rounds=5, faults=CRASH, **saved)
+            last = max(saved["checkpoint_dir"].glob("round-*"))
+            saved["checkpoint_dir"] /= "again"
+            again = run(
+                method, device, task=TinyMLP(), rounds=5, faults=CRASH, resume=last, **saved
+            )
+        assert torch.equal(whole.parameters, expected.parameters)
+        assert torch.equal(again.parameters, expected.parameters)
+
+
+@pytest.mark.parametrize("name", list(TASKS))
+def test_a_default_device_changes_no_batch(name: str) -> None:
+    def batches() -> list[Tensor]:
+        job = Job(gm.LocalSGD(inner_steps=1), TASKS[name](), Training(workers=3, device="cpu"))
+        task = job.build_engine().task
+        return list(each_tensor([task.train_batch(1, 0), *task.eval_batches()]))
+
+    with default_device("toy"):
+        found = batches()
+    for batch, expected in zip(found, batches(), strict=True):
+        assert batch.is_cpu
+        assert torch.equal(batch, expected)
+
+
+def test_a_parameter_that_is_pointed_at_host_memory_leaves_the_device() -> None:
+    """As on a GPU, where the mistake shows only in the next forward pass."""
+    layer = nn.Linear(2, 2).to("toy")
+    layer.weight.data = torch.ones(2, 2)
+    with pytest.raises(RuntimeError, match="one device"):
+        layer(torch.ones(1, 2, device="toy"))
+
+
 def test_all_of_a_replica_is_on_the_device_and_results_are_in_host_memory() -> None:
     engine = Engine(Words(), Training(device="toy"), seed=0, total_steps=4, real=True)
     rows, (replica, _) = engine.new_replicas(2)
@@ -268,14 +323,85 @@ def test_workers_with_different_devices_train_in_one_run(tmp_path: Path) -> None
             return [process._replica.parameters for process in processes]
 
     simulated = simulate(method=method, task=TinyMLP(), training=jobs[1].training)
+    unset_threads.clear()
     on_toy, on_cpu = asyncio.run(both())
+    # The main thread has built the model; PyTorch's own, for backward passes, set their device.
+    assert {name for name in unset_threads if not name.startswith("Dummy")} <= {"MainThread"}
     assert isinstance(on_toy, ToyTensor)
     assert torch.equal(on_toy.cpu(), simulated.parameters[0])
     assert torch.equal(on_cpu, simulated.parameters[1])
 
 
-def test_a_loop_of_ones_own_on_the_device(tmp_path: Path) -> None:
-    """Two threads join, one with its model on the device."""
+def test_the_launcher_evaluates_without_a_replicas_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On the device if the model fits twice; on the CPU if not, or if its memory runs out."""
+
+    class Hungry(TinyMLP):
+        def loss(self, model: nn.Module, batch: Any) -> Tensor:
+            if isinstance(batch[0], ToyTensor):
+                raise torch.OutOfMemoryError("toy out of memory. Tried to allocate")
+            return super().loss(model, batch)
+
+    job = Job(gm.DiLoCo(), TinyMLP(), Training(device="toy"))
+    engine = job.on_host().build_engine()
+    _, (replica,) = engine.new_replicas(1)
+    vectors = replica.parameters, replica.buffers, replica.counters
+    size = replica.parameters.nbytes
+    cases = ((TinyMLP(), 2 * size, "toy"), (TinyMLP(), size, "cpu"), (Hungry(), 2 * size, "cpu"))
+    for task, free_bytes, device in cases:
+        monkeypatch.setattr(Module, "free_bytes", free_bytes)
+        plan = LaunchPlan(
+            load_recipe(Path("cluster")), replace(job, task=task), RunFolder(tmp_path)
+        )
+        said: list[str] = []
+        measurer = Measurer(plan, said.append)
+        measured = asyncio.run(measurer.of([vectors]))
+        measurer.close()
+        assert measured["eval_loss"] == engine.evaluate(*vectors).loss
+        assert measurer.engine.device.type == device
+        assert all(parameter.grad is None for parameter in measurer.engine.model.parameters())
+        assert ["on the CPU" in line for line in said] == [True] * (device == "cpu")
+
+
+def test_a_syncer_needs_no_room_on_the_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Module, "free_bytes", 0)
+    job = Job(gm.DecoupledDiLoCo(inner_steps=4), TinyMLP(), Training(device="toy"))
+    syncer = SyncerProcess(job, ProcessLink("127.0.0.1:1"), folder=tmp_path)
+    assert syncer._replica.parameters.is_cpu
+    assert syncer.job.configuration == job.configuration
+
+
+def test_a_site_talks_in_host_memory_whatever_the_default_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A rank that used the group of the GPUs would wait for ever for one that uses gloo's."""
+    sent: list[Tensor] = []
+
+    def broadcast(tensor: Tensor, src: int, group: object) -> None:
+        assert group == "gloo"
+        assert tensor.is_cpu
+        if site.speaks:
+            sent.append(tensor.clone())
+        else:
+            tensor.copy_(sent.pop(0))
+
+    monkeypatch.setattr(torch.distributed, "broadcast", broadcast)
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda t, group: sent.append(t))
+    site = GroupSite.__new__(GroupSite)
+    site._ranks, site._group, site._control = [0, 1], "nccl", "gloo"
+    with default_device("toy"):
+        for site.speaks in (True, False):
+            assert site.tell(lambda: {"steps": 3}) == {"steps": 3}
+        site.sum([1.0])
+    assert sent.pop().is_cpu
+
+
+@pytest.mark.parametrize("is_default", [False, True])
+def test_a_loop_of_ones_own_on_the_device(is_default: bool, tmp_path: Path) -> None:
+    """Two threads join, one with its model on the device, which may be its default device."""
     method, task = gm.DiLoCo(inner_steps=3), Words()
     models = []
     for device in ("toy", "cpu"):
@@ -285,13 +411,20 @@ def test_a_loop_of_ones_own_on_the_device(tmp_path: Path) -> None:
     def train(worker: int) -> None:
         model, device = models[worker], torch.device(("toy", "cpu")[worker])
         optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+        batches = [moved(task.train_batch(worker, step), device) for step in range(9)]
+        if is_default:
+            torch.set_default_device(device)  # of this thread
         with gm.join(
-            address, method=method, model=model, optimizer=optimizer, worker=worker
+            address,
+            method=method,
+            model=model,
+            optimizer=optimizer,
+            worker=worker,
+            folder=tmp_path / "run",
         ) as run:
             while not run.over:
                 optimizer.zero_grad()
-                batch = moved(task.train_batch(worker, run.steps_completed), device)
-                loss = task.loss(model, batch)
+                loss = task.loss(model, batches[run.steps_completed])
                 loss.backward()
                 optimizer.step()
                 run.step(loss)

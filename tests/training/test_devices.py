@@ -18,9 +18,9 @@ from gossamer.config import build_recipe, dump_recipe, load_recipe
 from gossamer.errors import ConfigError
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training import memory
+from gossamer.training import devices, memory
 from gossamer.training.batches import cut, each_tensor, moved
-from gossamer.training.devices import find_device
+from gossamer.training.devices import auto_note, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.memory import activation_bytes, plan_memory
 from gossamer.training.optimizers import hidden_matrices
@@ -64,6 +64,32 @@ def test_a_device_that_is_not_there_is_refused_in_one_line() -> None:
 def test_auto_is_the_cpu_where_there_is_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert find_device("auto") == torch.device("cpu")
+
+
+def test_auto_names_the_gpu_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert auto_note("cuda") is None
+    assert auto_note("auto") == 'cpu (PyTorch finds no GPU), as train.device is "auto"'
+    monkeypatch.setattr(devices, "find_device", lambda name: torch.device("cuda", 1))
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "NVIDIA L4")
+    assert auto_note("auto") == 'cuda:1 (NVIDIA L4), as train.device is "auto"'
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("size", [1, 6, 7, 8])
+def test_each_replica_is_aligned_for_compiled_code(size: int, dtype: torch.dtype) -> None:
+    task = Quadratic(num_workers=3, num_parameters=size, dtype=dtype)
+    rows, replicas = Engine(task, Training(), seed=0, total_steps=1, real=True).new_replicas(3)
+    assert rows.shape == (3, size)
+    assert [replica.parameters.data_ptr() % 16 for replica in replicas] == [0, 0, 0]
+    assert run(task).parameters.is_contiguous()
+
+
+def test_a_thread_has_the_default_device_of_the_one_that_makes_it() -> None:
+    """A task that relies on its default device then trains in a worker as in a simulation."""
+    with torch.device("meta"):
+        thread = device_thread(torch.device("cpu"), "training")
+    with thread:
+        assert thread.submit(torch.zeros, 1).result().is_meta
 
 
 def test_what_belongs_to_a_machine_is_not_compared() -> None:

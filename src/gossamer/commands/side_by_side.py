@@ -217,7 +217,7 @@ class ProgressReader:
             while reader.poll():
                 told = json.loads(reader.recv_bytes())
                 if (message := told.get("message")) is not None:
-                    display.say(message)
+                    display.say_once(message)
                     continue
                 if (label := told["label"]) not in self._shown:
                     self._shown[label] = display.run(label)
