@@ -163,5 +163,6 @@ class Book:
             "bytes_by_kind": totals.bytes_by_kind,
             "failed_transfers": totals.failed_transfers,
             "retries": self.retries,
+            "failed_exchanges": int(totals.records.get("failed_exchanges", {"count": 0})["count"]),
             "records": totals.records,
         }

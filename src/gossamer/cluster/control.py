@@ -38,6 +38,7 @@ from gossamer.members.messages import (
     LeaveRequest,
     MalformedMessage,
     Message,
+    Mixing,
     ReassignRequest,
     Refusal,
     Report,
@@ -295,6 +296,7 @@ class Client:
         *,
         left_out: tuple[int, ...] = (),
         failure: str = "",
+        mixing: Mixing | None = None,
         timeout_s: float = 2.0,
     ) -> bool:
         """Tell the coordinator that this process leaves; return whether it has heard it.
@@ -303,7 +305,12 @@ class Client:
         the others have gone on without it.
         """
         request = LeaveRequest(
-            **self._identity(), cause=cause, reason=reason, left_out=left_out, failure=failure
+            **self._identity(),
+            cause=cause,
+            reason=reason,
+            left_out=left_out,
+            failure=failure,
+            mixing=mixing or Mixing(),
         )
         try:
             async with asyncio.timeout(timeout_s):

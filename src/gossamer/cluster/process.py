@@ -229,7 +229,12 @@ class Process(Participant):
         It would take this process for lost, and wait for it with all who join.
         """
         tell = partial(
-            self._client.leave, "finished", self.finished, left_out=self.left_out, failure=failure
+            self._client.leave,
+            "finished",
+            self.finished,
+            left_out=self.left_out,
+            failure=failure,
+            mixing=self.mixing,
         )
         try:
             if await tell() or self._newest_view().phase == "ended":  # before this process

@@ -31,6 +31,7 @@ from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.donor import Donor
 from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
+from gossamer.members.patience import Patience
 from gossamer.members.seats import Offer
 from gossamer.members.worker import Worker
 from gossamer.training.memory import free_host_bytes
@@ -108,6 +109,7 @@ class WorkerProcess(Process, Worker):
     async def _close(self) -> None:
         self._end_training()
         self._donor.cancel()
+        self._transport.inbox.extender = None
         await self._transport.close(0.0 if self.stopped else CLOSE_GRACE_S)
 
     async def _open(self, stack: AsyncExitStack) -> None:
@@ -194,6 +196,7 @@ class WorkerProcess(Process, Worker):
                 busy=busy,
                 starting=progress.starting,
                 **progress.of_waiting(),
+                **progress.of_failures(),
                 unreached=self._transport.unreached,
                 saves_at_signal=self._saves_and_ends or (self.hears_signals and self._is_unsaved),
                 loss=progress.loss,
@@ -283,6 +286,24 @@ class WorkerProcess(Process, Worker):
             places_of(self._replica, {}).values(), read_vectors(path), strict=True
         ):
             place.copy_(values)
+
+    def _new_context(self) -> WorkerContext:
+        ctx = super()._new_context()
+        self._transport.inbox.extender = ctx.patience = Patience(
+            self.place,
+            ctx.deadline,
+            self.progress,
+            send=self._transport.dispatch,
+            is_working=self._is_working,
+            warn=ctx.warn_once,
+        )
+        return ctx
+
+    def _is_working(self) -> bool:
+        """Return whether it is busy or in its first step: the coordinator limits their time."""
+        progress = self.progress
+        is_first_step = progress.starting and progress.trainings > 0
+        return self._client.connected and (is_first_step or progress.busy_with() is not None)
 
     async def _begin(self) -> MethodState:
         if self.progress.began_s is not None or self._took_donation:
@@ -476,6 +497,13 @@ class WorkerProcess(Process, Worker):
                 "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)"
             )
 
+    def _earlier_failure(self) -> str | None:
+        """Return what spoilt its result, if it had finished before and did no round since."""
+        if self.root is None or self._entered.round < self.job.training.rounds:
+            return None
+        summary = read_summary(self.root)
+        return summary.get("failure") if summary.get("run_id") == self.run_id else None
+
     def _finish(self, state: MethodState) -> dict[str, Any]:
         """Write the results to the worker's folder, and return the summary."""
         progress, loss = self.progress, self.progress.loss
@@ -492,6 +520,8 @@ class WorkerProcess(Process, Worker):
             "train_loss": loss,
             "utilization": progress.utilization(),
             **progress.totals(),
+            **progress.of_failures(),
+            "failure": self.drift or self._earlier_failure(),
             "digest": self.state_digest(state),
         }
         if self.root is not None:

@@ -123,7 +123,7 @@ async def all_reduce_until_complete(
                 disputes=disputes,
             )
         except CollectiveFailed as error:
-            ctx.record("retries", 1.0)
+            ctx.note_retry(kind, error)
             await disputes.count(ctx, round_, error)
             epoch, round_ = round_.members.epoch, ctx.refresh_members(round_, to_repeat=True)
             # Counted anew with other members: some may have begun with them, and all shall meet.
@@ -327,7 +327,8 @@ async def average_survivors(
     vector = await ctx.compute(coding.of, values)
     pipeline = Pipeline(ctx, round_.tag(kind), workers, vector, traffic)
     own = [] if out is None else list(out.tensor_split(len(pipeline)))
-    with ctx.averaging(round_.tag(kind), workers):
+    peers = [worker for worker in workers if worker != ctx.worker]
+    with ctx.averaging(round_.tag(kind), workers), ctx.waiting_for(peers):
         async with ctx.task_group() as tasks:
             for index in range(len(pipeline)):
                 flight = await pipeline.advance(index, workers)
@@ -342,6 +343,8 @@ async def average_survivors(
                     flight = await ctx.compute(flight.onto, own.pop(0))
                 tasks.start(_finish(ctx, flight, workers, contributions, traffic))
     pipeline.note_equals()
+    for peer in peers:
+        ctx.note_exchange(kind, peer, held=peer in workers)
     for segment, left in zip(own[::-1], pipeline.segments[::-1], strict=False):
         await ctx.compute(segment.copy_, left.values)  # left out: they keep their own
     return workers
@@ -485,11 +488,13 @@ async def _share_results(
         for peer in peers:
             result = await recv_until_delivered(ctx, peer, tag)
             if result is None:
+                ctx.note_exchange(tag.kind, peer, held=False)
                 continue
             try:
                 decoded = await ctx.compute(flight.chunks[peer].read, result)
-            except PayloadCorrupt:
+            except PayloadCorrupt as error:
                 ctx.record("results_lost", 1.0)
+                ctx.note_exchange(tag.kind, peer, held=False, cause=error)
             else:
                 await ctx.compute(flight.adopt, peer, decoded)
     await ctx.compute(mine.feed_back_own, mean)

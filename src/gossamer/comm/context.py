@@ -21,7 +21,7 @@ from torch import Tensor
 from gossamer.comm.ledger import own_bytes
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
-from gossamer.errors import RunFailed, WorkerFaulty
+from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
 
 if TYPE_CHECKING:
     from gossamer.comm.coding import Encoding
@@ -235,13 +235,36 @@ class Context(Outlet, Protocol):
         """Receive one message, on the device of `replica`.
 
         Args:
-            timeout: in seconds; None: `deadline`.
+            timeout: in seconds; None: `deadline`, and longer as in `waiting_for`.
             read: checks and decodes the payload, as `compute` does. If it raises `PayloadCorrupt`,
                 the user is told of the sender, and this raises `PayloadInvalid`.
 
         Raises `LinkFailed`, `PayloadCorrupt`, `PeerLost`, `TimedOut`, or `OutOfSync` where the
         sender has gone on to a later round or step and will never send it.
         """
+
+    def waiting_for(self, peers: Sequence[int]) -> AbstractContextManager[None]:
+        """Return a block in which waits for these peers do not time out while they make progress.
+
+        A peer makes progress while it trains, moves bytes, or waits for a worker that does. The
+        wait for one that is dead, hung or cut off ends after about a deadline.
+        """
+
+    def note_exchange(
+        self, kind: str, peer: int, *, held: bool, cause: CommError | None = None
+    ) -> None:
+        """Note whether an exchange with a peer has held, in a mix that goes on without it if not.
+
+        Failed ones are counted, and the user is warned of the first. A worker whose exchanges have
+        all failed in the last rounds ends with an error.
+
+        Args:
+            kind: of its messages.
+            cause: of a failure; not needed if `recv` has raised it.
+        """
+
+    def note_retry(self, kind: str, error: CollectiveFailed) -> None:
+        """Count an average that has to be repeated, and warn of the first."""
 
     def averaging(
         self, tag: Tag, group: Sequence[int], *, needs_all: bool = False

@@ -21,7 +21,8 @@ async def exchange(ctx: Context, tag: Tag, mine: Shown, peers: Sequence[int]) ->
 
     An edge holds where the peer's payload has arrived here and ours was accepted there, so both
     ends agree. As soon as one direction has failed the other is given up. Edges do not wait for one
-    another, and none for longer than the deadline. My values are the caller's again on return.
+    another. A slow peer is waited for (`Context.waiting_for`). My values are the caller's again on
+    return.
 
     Args:
         tag: equal on both ends.
@@ -32,18 +33,19 @@ async def exchange(ctx: Context, tag: Tag, mine: Shown, peers: Sequence[int]) ->
     """
     received: dict[int, Tensor] = {}
     async with ctx.task_group() as tasks:
-        edges: dict[int, tuple[_Receiving, asyncio.Task[bool]]] = {}
+        edges: dict[int, tuple[_Receiving, asyncio.Task[CommError | None]]] = {}
         for peer in peers:
             transfer = ctx.send(peer, tag, mine.payload, mine.traffic)
             receiving = tasks.start(_received(ctx, peer, tag, mine, transfer))
-            edges[peer] = receiving, tasks.start(_accepted(transfer, receiving))
-        for peer, (receiving, accepting) in edges.items():
-            accepted = await accepting
+            edges[peer] = receiving, tasks.start(_refusal(transfer, receiving))
+        for peer, (receiving, sending) in edges.items():
+            refusal = await sending
             if not receiving.done():
                 await asyncio.wait([receiving])  # it may be cancelled, which is not this task's end
             theirs = None if receiving.cancelled() else receiving.result()
-            if accepted and theirs is not None:
+            if refusal is None and theirs is not None:
                 received[peer] = theirs
+            ctx.note_exchange(tag.kind, peer, held=peer in received, cause=refusal)
     return received
 
 
@@ -69,18 +71,18 @@ async def _received(
         return None
 
 
-async def _accepted(transfer: Transfer, receiving: _Receiving) -> bool:
-    """Return whether the receiver has accepted a transfer.
+async def _refusal(transfer: Transfer, receiving: _Receiving) -> CommError | None:
+    """Return why the receiver has not accepted a transfer; None if it has.
 
     Where it has not, `receiving` is cancelled. So a worker that is rounds behind, whose messages
     are refused, does not wait for messages that its peers sent in earlier rounds.
     """
     try:
         await transfer.delivered()
-    except CommError:
+    except CommError as error:
         receiving.cancel()
-        return False
-    return True
+        return error
+    return None
 
 
 def add_differences_(
@@ -137,8 +139,6 @@ async def mix_neighbours(
     tag = round_.tag(kind, step=step)
     received = await exchange(ctx, tag, mine, peers)
     await ctx.compute(add_differences_, values, received, neighbours)
-    if len(received) < len(peers):
-        ctx.record("failed_exchanges", float(len(peers) - len(received)))
     return tuple(received)
 
 

@@ -57,10 +57,11 @@ async def partners_values(
     try:
         theirs = await ctx.recv(partner, tag, read=mine.of_peer)
         await transfer.delivered()
-    except CommError:
+    except CommError as error:
         transfer.cancel()
-        ctx.record("failed_exchanges", 1.0)
+        ctx.note_exchange(kind, partner, held=False, cause=error)
         return None
+    ctx.note_exchange(kind, partner, held=True)
     return theirs
 
 

@@ -45,17 +45,26 @@ async def push_shares(
         await ctx.compute(mass.add_, kept, alpha=len(receivers))
     transfers = [ctx.send(peer, tag, share.payload) for peer in receivers]
     until = ctx.now() + ctx.deadline
-    for peer in senders:
-        timeout = max(until - ctx.now(), ctx.deadline * LAST_LOOK)
-        try:
-            theirs = await ctx.recv(peer, tag, timeout=timeout, read=share.decode)
-            await ctx.compute(mass.add_, theirs)
-        except CommError:
-            ctx.record("shares_missed", 1.0)
-    for transfer in transfers:
-        try:
-            await transfer.delivered()
-        except CommError:
-            transfer.cancel()
-            await ctx.compute(mass.add_, share.decoded)
-            ctx.record("shares_taken_back", 1.0)
+    # The receivers too: one that is behind may have no room for the share yet.
+    with ctx.waiting_for(sorted({*senders, *receivers})):
+        for peer in senders:
+            timeout = max(until - ctx.now(), ctx.deadline * LAST_LOOK)
+            try:
+                theirs = await ctx.recv(peer, tag, timeout=timeout, read=share.decode)
+                await ctx.compute(mass.add_, theirs)
+            except CommError:
+                ctx.record("shares_missed", 1.0)
+                ctx.note_exchange(kind, peer, held=False)
+            else:
+                ctx.note_exchange(kind, peer, held=True)
+        sent = f"{kind}, outgoing"  # a worker may receive shares, and never get rid of its own
+        for peer, transfer in zip(receivers, transfers, strict=True):
+            try:
+                await transfer.delivered()
+            except CommError as error:
+                transfer.cancel()
+                await ctx.compute(mass.add_, share.decoded)
+                ctx.record("shares_taken_back", 1.0)
+                ctx.note_exchange(sent, peer, held=False, cause=error)
+            else:
+                ctx.note_exchange(sent, peer, held=True)

@@ -29,10 +29,11 @@ from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Tr
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.letters import Letter, Mail
 from gossamer.comm.mailbox import LOOKS, Average, Key
-from gossamer.comm.tags import PRESENCE, RENEWAL, Members, Tag
+from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
+    CollectiveFailed,
     CommError,
     PayloadCorrupt,
     PayloadInvalid,
@@ -42,8 +43,10 @@ from gossamer.errors import (
     WorkerFaulty,
 )
 from gossamer.members.course import Course
+from gossamer.members.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import PEERS_SHOWN, Blame
+from gossamer.members.patience import Patience
 from gossamer.members.ports import Carrier, Trainer
 from gossamer.members.progress import Progress
 from gossamer.seeding import torch_stream
@@ -54,7 +57,6 @@ from gossamer.training.settings import Training
 P = ParamSpec("P")
 R = TypeVar("R")
 Beside = Callable[[Callable[[], Any]], Awaitable[Any]]
-LATE_ROUNDS = 3  # a peer that hangs is given up sooner
 
 
 class _Unsent:
@@ -108,10 +110,12 @@ class WorkerContext(Outlet, Mail):
 
     Attributes:
         course: records what a method is answered, or replays it; None: neither.
+        patience: extends waits for slow peers; None where a tape tells how each wait ended.
         continues: see `gossamer.comm.letters.LetterContext`.
     """
 
     course: Course | None = None
+    patience: Patience | None = None
 
     def __init__(
         self,
@@ -148,7 +152,8 @@ class WorkerContext(Outlet, Mail):
         self._trainer, self._carrier, self._beside = trainer, carrier, beside
         self._members, self._boundary, self._report = members, boundary, report
         self._warn, self._warned_of = warn, set[str]()
-        self._late_in: dict[int, set[int]] = {}  # by peer: rounds since its last message
+        self.exchanges = Exchanges()
+        self._recv_errors: dict[tuple[str, int], str] = {}  # of this round, by kind and peer
         self.progress, self._ledger, self._recorded = progress, ledger, recorded
         self._connected, self._joining = connected, joining
         self._present_syncers = present_syncers
@@ -256,7 +261,8 @@ class WorkerContext(Outlet, Mail):
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
         if tag.attempt > 0:
             self._note_repeats()
-        with progress.during("waits"):
+        asks = timeout is None and tag.kind not in STATE_KINDS
+        with progress.during("waits"), self.waiting_for((src,) if asks else ()):
             try:
                 work = self._received(src, tag, wait_s)
                 payload = await (
@@ -264,23 +270,31 @@ class WorkerContext(Outlet, Mail):
                 )
             except CommError as error:
                 progress.failed_transfers += 1
+                self._note_cause(src, tag, error)
                 if isinstance(error, TimedOut) and progress.repeats:
                     progress.note_in_vain(src, tag, wait_s)
                 elif isinstance(error, TimedOut):  # the method goes on without that message
                     progress.count()
-                    self._note_late(src, tag.round_index)
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
                 raise
             progress.counter += 1
             progress.in_vain_s.pop((src, tag.phase), None)
-            self._late_in.pop(src, None)
             payload = to_device(payload, self.replica.parameters.device)
         try:
             return payload if read is None else await self.compute(read, payload)
         except PayloadCorrupt as error:
             self._note_invalid(src, error)
+            self._note_cause(src, tag, error)
             raise PayloadInvalid(str(error)) from None
+
+    def _note_cause(self, src: int, tag: Tag, error: CommError) -> None:
+        self._recv_errors.setdefault((tag.kind, src), str(error))
+
+    def waiting_for(self, peers: Sequence[int]) -> AbstractContextManager[None]:
+        if self.patience is None or not peers:
+            return nullcontext()
+        return self.patience.waiting_for(peers, self.round_index)
 
     def averaging(
         self, tag: Tag, group: Sequence[int], *, needs_all: bool = False
@@ -320,17 +334,34 @@ class WorkerContext(Outlet, Mail):
             self.progress.repeats = True
             self._report()  # the time of a broken link counts from its first report
 
-    def _note_late(self, src: int, round_index: int) -> None:
-        """Warn of a peer that is always too late: it keeps its place, but is never mixed with."""
-        rounds = self._late_in.setdefault(src, set())
-        rounds.add(round_index)
-        if len(rounds) == LATE_ROUNDS:
-            self.warn_once(
-                f"late {src}",
-                f"worker {self.worker} has not mixed with worker {src} in {LATE_ROUNDS} tries, as "
-                f"that one came more than {self.deadline:g} s late each time, and their models may "
-                f"drift apart; if its steps or links are that much slower, raise network.deadline",
-            )
+    def note_exchange(
+        self, kind: str, peer: int, *, held: bool, cause: CommError | None = None
+    ) -> None:
+        if held:
+            self.exchanges.note(kind, peer, self.round_index, None)
+            return
+        # What was sent is given up when nothing comes, so the error of `recv` is the first cause.
+        error = self._recv_errors.pop((kind, peer), cause)
+        why = f"messages between worker {peer} and a third were lost" if error is None else error
+        self.exchanges.note(kind, peer, self.round_index, str(why))
+        self.record(FAILED_EXCHANGES, 1.0)
+        self.warn_once(
+            FAILED_EXCHANGES,
+            f"an exchange ({kind}) of worker {self.worker} with worker {peer} has failed in round "
+            f"{self.round_index}: {why}. Training goes on without it; further ones are only "
+            f"counted, in the status and the summary",
+        )
+
+    def note_retry(self, kind: str, error: CollectiveFailed) -> None:
+        self.record(RETRIES, 1.0)
+        own = (cause for (k, _), cause in self._recv_errors.items() if k == kind)
+        why = next(own, "a message of this attempt has not reached another worker")
+        self.warn_once(
+            RETRIES,
+            f"worker {self.worker} repeats an average ({kind}) in round {self.round_index}: "
+            f"{error if isinstance(error, WorkerFaulty) else why}. Further repetitions are only "
+            f"counted, in the status and the summary",
+        )
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
         self.record("invalid_messages", 1.0)
@@ -444,6 +475,7 @@ class WorkerContext(Outlet, Mail):
         progress.counter += 1
         progress.rounds_completed, progress.repeats = state.rounds_completed, False
         progress.in_vain_s, progress.blame = {}, None
+        self._recv_errors.clear()
         self._carrier.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
         if state.rounds_completed < self.num_rounds:

@@ -31,6 +31,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from gossamer.members.exchanges import split_of
 from gossamer.members.log import MemberLog
 from gossamer.members.messages import (
     LEAD_ROUNDS,
@@ -267,6 +268,7 @@ class Membership:
         if request.cause == "finished":
             seat.phase, seat.suspicion, seat.settling = "finished", None, False
             seat.left_out += tuple((self.plan.num_rounds, other) for other in request.left_out)
+            seat.mixing = request.mixing
             if request.failure:
                 self._spoil(seat, request.failure)
             elif seat.cause == SPOILT:  # of the process before it
@@ -526,9 +528,26 @@ class Membership:
         stopped = self.is_stopping and ("lost", "stopped") in {(s.phase, s.cause) for s in workers}
         if any(s.phase == "finished" for s in workers) and not (stopped and self.plan.num_syncers):
             self.phase = "ended"
+            self._check_mixing()
             self._turn_away()
         else:
             self.phase, self._gathering_since_s = "gathering", None
+
+    def _check_mixing(self) -> None:
+        """Spoil the result if the workers have ended in groups, which no single one can tell."""
+        finished = [seat for seat in workers_of(self.seats) if seat.phase == "finished"]
+        mixing = {seat.worker: seat.mixing for seat in finished if seat.mixing is not None}
+        # After a restart it may lack the exchanges that join two groups.
+        if len(mixing) < len(finished) or any(seat.failure for seat in finished):
+            return
+        if (split := split_of(mixing)) is not None:
+            group, since = split
+            names = ", ".join(map(str, group[:8])) + " and more" * (len(group) > 8)
+            self._spoil(
+                self.seats[min(mixing.keys() & group)],
+                f"workers {names} have not mixed with the others from round {since} on, and the "
+                f"models have drifted apart: look at firewalls, routes and --advertise",
+            )
 
     def _turn_away(self) -> None:
         """End the run for the processes that still wait, unless they have its last state."""

@@ -237,7 +237,7 @@ class Figures(Message):
     blocked_s: Seconds = 0.0
     bytes_sent: Counter = 0
     retries: Counter = 0  # averages that it has repeated
-    lost_exchanges: Counter = 0  # of gossip
+    failed_exchanges: Counter = 0  # of gossip, with one peer each
     hidden_s: Seconds = 0.0  # of training, with communication behind it
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
@@ -288,6 +288,13 @@ class ReassignRequest(FromProcess):
     reason: Text
 
 
+class Mixing(Message):
+    """A worker's newest exchanges in gossip, each as its round and its peer."""
+
+    held: Annotated[tuple[tuple[Counter, Index], ...], Field(max_length=PEERS_SHOWN)] = ()
+    failed: Annotated[tuple[tuple[Counter, Index], ...], Field(max_length=PEERS_SHOWN)] = ()
+
+
 class LeaveRequest(FromProcess):
     """Notice that a worker leaves by its own decision."""
 
@@ -295,6 +302,7 @@ class LeaveRequest(FromProcess):
     reason: Text
     left_out: tuple[Index, ...] = ()  # workers without which its last average was repeated
     failure: Text = ""  # of one that has finished: why its result is spoilt; empty if it is not
+    mixing: Mixing = Mixing()  # of a worker that has finished
 
 
 class DismissRequest(Message):

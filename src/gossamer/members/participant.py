@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
 from gossamer.members.log import MemberLog
-from gossamer.members.messages import Entry, LeaveCause, Role, View
+from gossamer.members.messages import Entry, LeaveCause, Mixing, Role, View
 from gossamer.members.peers import ParticipantTransport, Peers
 from gossamer.members.progress import Progress
 from gossamer.members.standstill import check_sound
@@ -31,6 +31,7 @@ class Participant(ABC):
     place: int  # among the run's workers, and syncers after them
     incarnation: int  # counts the processes that have had this place
     progress: Progress
+    mixing = Mixing()  # after the last round
     _transport: ParticipantTransport
     _peers: Peers
     _saves_and_ends = False  # at its next boundary, as its user has asked

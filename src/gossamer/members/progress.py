@@ -7,6 +7,7 @@ from typing import Any
 
 from gossamer.comm.tags import Tag
 from gossamer.members.activity import Activity
+from gossamer.members.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.members.messages import PEERS_SHOWN, Blame
 
 PROGRESS_BYTES = 1 << 16  # more than votes, which are sent in a standstill too
@@ -46,6 +47,10 @@ class Progress(Activity):
     def note_in_vain(self, src: int, tag: Tag, waited_s: float) -> None:
         """Add the time for which a message of an average that is held up has not come."""
         self.in_vain_s[src, tag.phase] = self.in_vain_s.get((src, tag.phase), 0.0) + waited_s
+
+    def of_failures(self) -> dict[str, Any]:
+        """Return the counts of repeated averages and failed exchanges, for a report or summary."""
+        return {name: int(self.records.get(name, (0,))[0]) for name in (RETRIES, FAILED_EXCHANGES)}
 
     def of_waiting(self) -> dict[str, Any]:
         """Return the fields of a report that describe the waits for peers."""

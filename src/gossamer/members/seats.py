@@ -15,6 +15,7 @@ from gossamer.members.messages import (
     Busy,
     Entry,
     LeaveRequest,
+    Mixing,
     Peer,
     Phase,
     Role,
@@ -77,6 +78,7 @@ class Seat:
     # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now.
     in_vain_s: dict[int, tuple[float, float]] = field(default_factory=dict)
     blame: Blame | None = None
+    mixing: Mixing | None = None  # as it has told at its end
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
 
     @property

@@ -31,6 +31,7 @@ class Worker(Participant):
     _cut_off: tuple[int, ...] = ()  # peers in the last warning
     role: ClassVar[Role] = "worker"
     stopped = False  # by its user
+    drift: str | None = None  # after the last round: why its model has drifted alone, if it has
 
     _method: Method  # of the run
     _moments: Moments  # that a joiner goes on with
@@ -115,6 +116,9 @@ class Worker(Participant):
                 f"{self._ctx.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
                 f"end"
             )
+        exchanges, takes_part = self._ctx.exchanges, self._log.takes_part
+        self.drift = exchanges.failure(self.place, self._ctx.num_rounds, takes_part)
+        self.mixing = exchanges.mixing(takes_part)
         await self._settle()
 
     async def _run_as_member(self, work: Coroutine[Any, Any, None]) -> None:
@@ -141,8 +145,14 @@ class Worker(Participant):
     def _is_last(self, state: MethodState) -> bool:
         """Return whether this worker ends in order at this boundary, before the run's end."""
         assert self._ctx is not None
-        index = state.rounds_completed
-        is_due = self._saves_and_ends or is_dismissed(self._newest_view(), self.place, index)
+        index, view = state.rounds_completed, self._newest_view()
+        # The rounds that it lacks would be trained alone. When the run goes on, it takes a state.
+        is_left_behind = (
+            self.place in view.leaving
+            and view.running_workers() == (self.place,)
+            and self._ctx.exchanges.has_failed_in(index - 1)
+        )
+        is_due = self._saves_and_ends or is_left_behind or is_dismissed(view, self.place, index)
         return is_due and index < self._ctx.num_rounds
 
     async def _end_in_order(self, state: MethodState) -> Interrupted:

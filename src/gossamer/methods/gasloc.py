@@ -43,8 +43,8 @@ Cost        sent per worker and round: P values to each neighbour, blocking; 32 
             extra memory: P (v), and P during a round, P more per neighbour while mixing
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
-            nobody repeats anything. Nobody waits past the deadline. A group of workers that is
-            cut off goes on by itself, and `reached` tells how many it still hears of.
+            nobody repeats anything. A slow peer is waited for. A group of workers that is cut off
+            goes on by itself, and `reached` tells how many it still hears of.
 """
 
 from __future__ import annotations
@@ -229,15 +229,12 @@ class GASLoC(Method):
     ) -> Tensor | None:
         """Return a peer's vector; None where one of us rests in this round, or the edge failed."""
         if not await news.swap(ctx, round_, "news", peer):
-            ctx.record("failed_exchanges", 1.0)
             return None
         if any(news.row(worker).next_mix > round_.index for worker in (ctx.worker, peer)):
             ctx.record("rests", 1.0)
             return None
         begun = ctx.now()
         theirs = await swap(ctx, round_.tag("mix"), view, peer)
-        if theirs is None:
-            ctx.record("failed_exchanges", 1.0)
-        else:
+        if theirs is not None:
             news.note_exchange(ctx.worker, peer, ctx.now() - begun)
         return theirs

@@ -35,7 +35,7 @@ Cost        sent per worker and round: P values to each neighbour, blocking
             extra memory: P (u_{t-1}), and P during a round, P more per neighbour while mixing
 
 Fails       a failed edge leaves its weight on both ends' diagonal, so the mean is conserved, and
-            nobody repeats anything. Nobody waits past the deadline.
+            nobody repeats anything. A slow peer is waited for.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from gossamer.members.membership import Membership
 from gossamer.members.messages import Report, View, WatchRequest
 from gossamer.members.overview import view_of
 from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Ping
-from gossamer.members.seats import next_expiry
+from gossamer.members.seats import SPOILT, next_expiry
 from gossamer.sim.clock import to_ns
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.ending import Ending
@@ -352,6 +352,8 @@ class Office:
         elif kind == "entry" and fields["start"] == "checkpoint":
             resumed = {name: fields[name] for name in ("worker", "round")}
             self._run.emit("resumed", {**resumed, "time_s": now_s})
+        elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
+            self._run.emit("warning", {"message": fields["message"]})
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to
             self._cuts.members_changed()
 

@@ -367,6 +367,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         **{name: last.get(name) for name in DISAGREEMENTS},
         "failed_transfers": sum(s.failed_transfers for s in stats),
         "retries": int(max(retries)),
+        "failed_exchanges": sum(s.of_failures()["failed_exchanges"] for s in stats),
         "records": _records(run),
         "lost": run.lost,
         "seed": run.seed,

@@ -28,7 +28,7 @@ from gossamer.members.worker import Worker
 from gossamer.seeding import derive_seed
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import sleep_until_ns
-from gossamer.sim.contexts import new_context
+from gossamer.sim.contexts import new_context, patience_of
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.office import Office
 from gossamer.sim.run_state import RunState
@@ -157,7 +157,12 @@ class SimWorker(Worker):
     def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
         """Return the event that this process leaves."""
         request = LeaveRequest(
-            **self.identity(), cause=cause, reason=reason, left_out=self.left_out
+            **self.identity(),
+            cause=cause,
+            reason=reason,
+            left_out=self.left_out,
+            failure=self.drift or "",
+            mixing=self.mixing,
         )
         return lambda now_s: self._run.membership.leave(request, now_s)
 
@@ -183,7 +188,7 @@ class SimWorker(Worker):
         self._donor.cancel()
 
     def _new_context(self) -> WorkerContext:
-        return new_context(
+        ctx = new_context(
             self._run,
             self._cuts,
             self.place,
@@ -191,6 +196,13 @@ class SimWorker(Worker):
             boundary=self._boundary,
             report=lambda: self._office.report(self),
         )
+        ctx.patience = patience_of(self._run, self.place, self._is_working, ctx.warn_once)
+        return ctx
+
+    def _is_working(self) -> bool:
+        """Return whether it trains, and count its bytes: neither is counted as time passes."""
+        self.progress.count_bytes(self._run.network.bytes_moved(self.place))
+        return self._trains
 
     async def _enter(self) -> MethodState | None:
         if self._state is not None:
