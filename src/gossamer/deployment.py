@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.job import DEADLINE_S, Job
-from gossamer.cluster.settings import CoordinatorSettings, FoundingSettings, known_rate
+from gossamer.cluster.settings import CoordinatorSettings, known_rate
 from gossamer.config import Recipe
 from gossamer.files import digest_of_files
+from gossamer.members.settings import FoundingSettings
 
 if TYPE_CHECKING:
     from gossamer.cluster.certs import Credentials

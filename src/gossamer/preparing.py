@@ -41,6 +41,7 @@ class Prepared:
             "measure": recipe.measure,
             "numerics": recipe.run.numerics,
             "batched": recipe.run.batched,
+            "founding": recipe.cluster,
         }
 
 

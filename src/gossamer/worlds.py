@@ -1,4 +1,4 @@
-"""Settings that only the simulator uses: real processes refuse them, or say so."""
+"""Settings that a runtime or a command cannot use: each is refused, or named in a note."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from gossamer.errors import ConfigError
+from gossamer.members.settings import FoundingSettings
 from gossamer.settings import Settings
 
 if TYPE_CHECKING:
@@ -17,6 +18,19 @@ _REAL = {"network.deadline", "network.keepalive"}
 _PLAYED = {"network.bandwidth", "network.latency", "timing.step_time"}
 # and what goes wrong with it, where the rest says how fast it is.
 _FAULTS = {"network.failure_probability", "network.failure_unit", "network.corruption_probability"}
+# Of `[cluster]`, what a simulated coordinator uses too. Simulated workers load and compile nothing,
+# so their first step needs no time limit of its own.
+_SIMULATED = ("min_workers", "start_timeout", "joiners_per_donor")
+# Settings of simulations that have no effect unless another one is given.
+_NEEDS = {
+    "network.failure_unit": "network.failure_probability",
+    "timing.stall_time": "timing.stall_probability",
+    "faults.mean_outage": "faults.outage_rate",
+    "faults.mean_hang": "faults.hang_rate",
+    "faults.mean_slow": "faults.slow_rate",
+    "faults.slow_factor": "faults.slow_rate",
+    "faults.mean_downtime": "faults.crash_rate",
+}
 
 
 def refuse_simulated(recipe: Recipe) -> None:
@@ -70,6 +84,42 @@ def unmeasured(recipe: Recipe) -> str | None:
         "this run is not evaluated: [measure] and run.track need `gossamer launch`, which has the "
         "checkpoints of all workers in one folder"
     )
+
+
+def unlaunched(recipe: Recipe) -> str | None:
+    """Return a note if processes are started one by one, and nobody restarts them; or None."""
+    if "cluster.restarts" not in _given(recipe.cluster, "cluster"):
+        return None
+    return "this run ignores cluster.restarts: only `gossamer launch` restarts processes"
+
+
+def of_the_coordinator(changes: Sequence[str]) -> str | None:
+    """Return a note if a worker's or syncer's KEY=VALUE set what the coordinator decides."""
+    decided = [f"cluster.{key}" for key in FoundingSettings.model_fields]
+    named = [key for change in changes if (key := change.partition("=")[0].strip()) in decided]
+    if not named:
+        return None
+    return f"this process ignores {_listed(named)}: the coordinator's settings apply"
+
+
+def unsimulated(recipe: Recipe) -> str | None:
+    """Return a note of the settings that a simulation of the recipe ignores; None: it has none."""
+    sections = ("network", "timing", "faults", "run")
+    given = [key for name in sections for key in _given(getattr(recipe, name), name)]
+    real = _given(recipe.cluster, "cluster", but=_SIMULATED)
+    real += [key for key in given if key in ("run.play", "run.tape")]
+    parts = [f"{_listed(real)} (for real processes)"] if real else []
+    parts += [
+        f"{key} (without {needed})"
+        for key, needed in _NEEDS.items()
+        if key in given and needed not in given
+    ]
+    method = recipe.method
+    if "faults.rejoin_moments" in given and (method.moments_are_shared or method.makes_own_steps):
+        parts.append(f"faults.rejoin_moments (workers of {method.name} have none of their own)")
+    if recipe.run.numerics == "none" and (measured := _given(recipe.measure, "measure")):
+        parts.append(f'{_listed(measured)} (with run.numerics = "none")')
+    return f"this simulation ignores {'; '.join(parts)}" if parts else None
 
 
 def _machines(recipe: Recipe) -> list[str]:

@@ -12,9 +12,9 @@ from pydantic import Field, model_validator
 from gossamer.cluster.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.fingerprint import first_difference
-from gossamer.members.plan import FIRST_STEP_S, KEEPALIVE_S, Plan
+from gossamer.members.plan import KEEPALIVE_S, Plan
 from gossamer.members.seats import ALIVE, Seat, check_none_left_behind
-from gossamer.settings import Settings
+from gossamer.members.settings import FoundingSettings
 from gossamer.text_files import find_file
 from gossamer.units import Duration, parse_rate
 
@@ -35,32 +35,8 @@ def known_rate(rate: float | str | None) -> float | None:
     return known
 
 
-class FoundingSettings(Settings):
-    """The settings that decide when a run begins and how workers join it."""
-
-    first_step: Duration = Field(
-        default=FIRST_STEP_S, gt=0,
-        description="longest time of a worker's first inner step, which includes loading data "
-        "and compiling; the deadline applies if it is longer",
-    )  # fmt: skip
-    min_workers: int | None = Field(
-        default=None,
-        ge=1,
-        description="number of workers with which the run begins if no more have joined after "
-        "`start_timeout`; left out: it waits for all",
-    )
-    start_timeout: Duration = Field(
-        default=60.0, ge=0, description="time to wait for all workers if `min_workers` have joined"
-    )
-    joiners_per_donor: int = Field(
-        default=2,
-        ge=1,
-        description="number of workers that may copy their state from the same worker at a time",
-    )
-
-
 class ClusterSettings(FoundingSettings):
-    """`[cluster]`: settings for runs between real processes only."""
+    """`[cluster]`: how a run begins and workers join it; addresses of real processes."""
 
     coordinator: str = Field(
         default="127.0.0.1:0",

@@ -192,6 +192,8 @@ def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) ->
 
     if (note := unplayed(plan.recipe)) is not None:
         print_note(note)
+    if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
+        print_note("this run ignores cluster.listen: on Ray each process takes a free port")
     summary = _carry_out(plan, on, gpus)
     row = row_of(plan.folder)
     if json:
@@ -259,6 +261,11 @@ def _as_launched(recipe: Recipe) -> Recipe:
     """
     threads, saved = recipe.run.threads or 1, recipe.run.checkpoint_every
     every = math.gcd(1 if saved is None else saved, recipe.measure.every)
+    if saved not in (None, every):
+        print_note(
+            f"run.checkpoint_every is {every} in place of {saved}: evaluations read checkpoints, "
+            f"and measure.every is {recipe.measure.every}"
+        )
     run = recipe.run.model_copy(update={"threads": threads, "checkpoint_every": every})
     return recipe.model_copy(update={"run": run})
 

@@ -31,7 +31,7 @@ from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.files import refuse_url
 from gossamer.report.event_lines import event_line
 from gossamer.shell import gossamer_command, needs_extra
-from gossamer.worlds import unmeasured
+from gossamer.worlds import of_the_coordinator, unlaunched, unmeasured, unplayed
 
 if TYPE_CHECKING:
     from gossamer.cluster.connections import ProcessLink
@@ -198,7 +198,7 @@ def _coordinated(
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     loaded = load_cluster_recipe(recipe, changes)
-    if (note := unmeasured(loaded)) is not None:
+    for note in filter(None, (unmeasured(loaded), unlaunched(loaded), unplayed(loaded))):
         print_note(note)
     return loaded, job_of(loaded).configuration
 
@@ -342,6 +342,8 @@ def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
     return_freed_memory()
     _check_writable(out)
     recipe = load_cluster_recipe(path, changes)
+    for note in filter(None, (of_the_coordinator(changes), unplayed(recipe))):
+        print_note(note)
     if recipe.run.threads is not None:
         torch.set_num_threads(recipe.run.threads)
     return recipe

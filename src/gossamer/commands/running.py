@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from gossamer.commands.options import print_note
 from gossamer.commands.stopping import handling_signals
 from gossamer.config import Recipe
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
@@ -27,15 +28,21 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.memory import plan_memory
+from gossamer.worlds import unsimulated
 
 
 def check_simulated(recipe: Recipe, instead: str) -> None:
-    """Refuse a recipe of the cluster world where only the simulator is meant."""
+    """Refuse a recipe of the cluster world where only the simulator is meant.
+
+    Prints a note of the settings that a simulation ignores.
+    """
     if recipe.run.world != "sim":
         raise ConfigError(
             f'run.world = "{recipe.run.world}", and this command simulates; use {instead}, or add '
             f"--set run.world=sim"
         )
+    if (note := unsimulated(recipe)) is not None:
+        print_note(note)
 
 
 def carry_out(

@@ -126,6 +126,15 @@ class Membership:
         return [seat for seat in planned if (seat.phase, seat.cause) != ("lost", "drained")]
 
     @property
+    def begins_at_s(self) -> float:
+        """Return from when `min_workers` are enough to begin; infinity if nobody waits for that."""
+        since_s = self._gathering_since_s
+        if self.phase != "gathering" or self.plan.min_workers is None or since_s is None:
+            return math.inf
+        least_s = RETURN_S if self.base else 0.0  # others may train, and be further on
+        return since_s + max(self.plan.start_timeout_s, least_s)
+
+    @property
     def unheard_rounds(self) -> int:
         """Return how many rounds may pass until all have heard of a change; 0 if rounds are long.
 
@@ -572,10 +581,8 @@ class Membership:
             return []
         if self._gathering_since_s is None:
             self._gathering_since_s = now_s
-        least_s = RETURN_S if self.base else 0.0  # others may train, and be further on
-        late = now_s - self._gathering_since_s >= max(plan.start_timeout_s, least_s)
         needed = len(workers_of(self.awaited))
-        if late and plan.min_workers is not None:
+        if now_s >= self.begins_at_s and plan.min_workers is not None:
             needed = min(needed, plan.min_workers)
         complete = len(workers) >= needed
         # A syncer that runs already goes on with what it has.

@@ -14,6 +14,7 @@ when a lease would run out: a simulated run has no heartbeats.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
@@ -407,6 +408,8 @@ class Office:
             return
         # Those taken for alive have to be dialled, where that ends the run, or all wait for it.
         is_needed = not self._here or any(seat.settling for seat in membership.seats)
+        if self._loop.time() < membership.begins_at_s < math.inf:
+            next_s, is_needed = min(next_s, membership.begins_at_s), True
         at_ns, planned = to_ns(next_s) + 1, self._run.next_look
         if planned is None or planned[0] > at_ns or (is_needed and not planned[1]):
             self._look_at(at_ns, is_needed=is_needed)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from gossamer.members import saved as stored
 from gossamer.members.membership import Membership
 from gossamer.members.places import LEFT_IN_ORDER
 from gossamer.members.plan import Plan
+from gossamer.members.settings import FoundingSettings
 from gossamer.methods.base import Method
 from gossamer.seeding import derive_seed
 from gossamer.sim.carrier import SimCarrier
@@ -57,6 +58,7 @@ class WorldSettings:
     checkpoint_every: int | None = None
     checkpoint_dir: Path | None = None
     cuts_averages: bool = True
+    founding: FoundingSettings = field(default_factory=FoundingSettings)
 
 
 class RunState:
@@ -135,11 +137,15 @@ class RunState:
         self.membership = self._new_membership(members)
 
     def _new_membership(self, members: dict[str, Any] | None) -> Membership:
+        founding = self.settings.founding
         plan = Plan(
             num_workers=self.num_workers,
             num_rounds=self.num_rounds,
             deadline_s=self.deadline_s,
             num_syncers=self.method.num_syncers,
+            min_workers=founding.min_workers,
+            start_timeout_s=founding.start_timeout,
+            joiners_per_donor=founding.joiners_per_donor,
             keepalive_s=self.settings.network.keepalive,
             takes_newcomers=self.method.takes_newcomers,
         )

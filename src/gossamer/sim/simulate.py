@@ -17,6 +17,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
+from gossamer.members.settings import FoundingSettings
 from gossamer.methods.base import Method, training_of
 from gossamer.seeding import derive_seed
 from gossamer.sim.checkpoint import load_checkpoint
@@ -97,6 +98,7 @@ def simulate(
     resume: Path | str | None = None,
     stop: StopFlag | None = None,
     cuts_averages: bool = True,
+    founding: FoundingSettings | None = None,
 ) -> SimulationResult:
     """Train with `method` on simulated workers; `gossamer.simulate` describes the arguments.
 
@@ -104,7 +106,7 @@ def simulate(
     checkpoints when it returns, and where all were lost, the run goes on from them. With a
     `JointPass` for `batched` it shares its passes with other runs, as `simulate_together` does it.
     Without `cuts_averages` each average goes in one piece, which takes a third less time to
-    simulate, and lacks the headers of the other pieces.
+    simulate, and lacks the headers of the other pieces. `founding` is a recipe's `[cluster]`.
     """
     check_kinds(method, task, (training, network, timing, faults, measure))
     _check_sizes(task, training or Training())
@@ -123,6 +125,7 @@ def simulate(
         checkpoint_every=checkpoint_every,
         checkpoint_dir=Path(checkpoint_dir) if checkpoint_dir is not None else None,
         cuts_averages=cuts_averages,
+        founding=founding or FoundingSettings(),
     )
     real = numerics == "real"
     _check(settings, numerics, resumes=resume is not None)

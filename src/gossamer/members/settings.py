@@ -1,0 +1,34 @@
+"""The settings of a membership, which simulated and real coordinators share."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from gossamer.members.plan import FIRST_STEP_S
+from gossamer.settings import Settings
+from gossamer.units import Duration
+
+
+class FoundingSettings(Settings):
+    """The settings that decide when a run begins and how workers join it."""
+
+    first_step: Duration = Field(
+        default=FIRST_STEP_S,
+        gt=0,
+        description="longest time of a worker's first inner step, which includes loading data "
+        "and compiling; the deadline applies if it is longer",
+    )
+    min_workers: int | None = Field(
+        default=None,
+        ge=1,
+        description="number of workers with which the run begins if no more have joined after "
+        "`start_timeout`; left out: it waits for all",
+    )
+    start_timeout: Duration = Field(
+        default=60.0, ge=0, description="time to wait for all workers if `min_workers` have joined"
+    )
+    joiners_per_donor: int = Field(
+        default=2,
+        ge=1,
+        description="number of workers that may copy their state from the same worker at a time",
+    )
