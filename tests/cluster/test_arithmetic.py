@@ -15,7 +15,7 @@ import pytest
 
 from gossamer.cluster.process import Process
 from gossamer.cluster.process_memory import returned_memory
-from gossamer.cluster.trainer import print_stacks
+from gossamer.cluster.trainer import ProcessProgress, print_stacks
 
 PATIENCE_S = 60.0
 
@@ -44,7 +44,7 @@ def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ended() ->
             await Process._beside(process, lambda: 1 // 0)
 
     with ThreadPoolExecutor(1) as thread:
-        asyncio.run(scenario(SimpleNamespace(_arithmetic=thread)))
+        asyncio.run(scenario(SimpleNamespace(_arithmetic=thread, progress=ProcessProgress())))
 
 
 def test_a_worker_whose_step_hangs_says_where(capfd: pytest.CaptureFixture[str]) -> None:

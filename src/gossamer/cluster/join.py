@@ -494,4 +494,5 @@ class Run:
             self._signals.tell(self._process)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
+            self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

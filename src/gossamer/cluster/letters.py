@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from gossamer.cluster.copier import Copy
 from gossamer.cluster.inbox import IncomingMessage, refusal_of
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.outbox import Sending
@@ -176,12 +177,12 @@ class LetterOutbox:
         start: begins a transfer.
     """
 
-    def __init__(self, start: Callable[[Header, Tensor], Sending]) -> None:
+    def __init__(self, start: Callable[[Header, Tensor | Copy], Sending]) -> None:
         self._start = start
         self._sendings: dict[Sending, None] = {}
-        self._waiting: dict[Key, tuple[Header, Tensor]] = {}  # by receiver, kind, part
+        self._waiting: dict[Key, tuple[Header, Tensor | Copy]] = {}  # by receiver, kind, part
 
-    def post(self, header: Header, payload: Tensor) -> None:
+    def post(self, header: Header, payload: Tensor | Copy) -> None:
         """Send a letter, in place of an older one that has not left."""
         address = _address(header)
         self._waiting[address] = header, payload

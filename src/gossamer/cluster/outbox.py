@@ -12,6 +12,7 @@ from grpc import aio
 from torch import Tensor
 
 from gossamer.cluster.connections import cancellable
+from gossamer.cluster.copier import Copy
 from gossamer.cluster.pacing import Line, Turn, Watchdog
 from gossamer.cluster.route import Route
 from gossamer.cluster.wire import (
@@ -32,7 +33,7 @@ from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFin
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"
 TAKEN, WITHDRAWN = b"T", b"W"  # what a withdrawal is answered with
-WAITS = b""  # in a chunk's place: the sender lives, and sends others before
+WAITS = b""  # in a chunk's place: the sender lives, and copies it or sends others before
 
 _LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
 _CHUNK_S = 0.125  # a chunk takes about so long, as the receiver sees progress in whole chunks only
@@ -99,7 +100,7 @@ class Sending:
     def __init__(
         self,
         header: Header,
-        payload: Tensor,
+        payload: Tensor | Copy,
         route: Route,
         sender: Sender,
         *,
@@ -107,7 +108,7 @@ class Sending:
     ) -> None:
         self.header, self._route, self._sender = header, route, sender
         self._after = tuple(after)
-        self._payload: Tensor | None = payload
+        self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
         loop = asyncio.get_running_loop()
         self._done: asyncio.Future[None] = loop.create_future()
@@ -333,13 +334,14 @@ class Sending:
         if payload is None:
             return  # given up before this attempt began
         assert go is not None
-        raw = raw_bytes(payload)
+        waiting = self._sender.keepalive_s / 4, lambda: self._put(call, WAITS)
         checksum, place = 0, 0
         turn = self._turn = Turn(self._route.turn)
         try:
             await self._put(call, pack_header(header))
+            raw = raw_bytes(await payload.made(*waiting) if isinstance(payload, Copy) else payload)
             if not self._control:
-                await turn.take(self._sender.keepalive_s / 4, lambda: self._put(call, WAITS))
+                await turn.take(*waiting)
             if not header.retry:  # beginning before the receiver answers saves a round trip
                 place = raw.numel() if self._control else min(self._borrow(), raw.numel())
                 checksum = await self._put_chunks(call, raw, 0, place, checksum)

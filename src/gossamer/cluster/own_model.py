@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 import torch
@@ -92,6 +93,8 @@ class OwnModel:
         """How this worker's part has ended; set on all processes of a site at the same step."""
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's first process
+        self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Counts copies from and to the model as progress; set on a site's first process."""
         self._on_step: Callable[[], None] = lambda: None
         self._left = 0  # steps that the user has yet to do in this turn
         self._is_stopped = False  # no more steps are wanted in it
@@ -309,16 +312,21 @@ class OwnModel:
                 return False
             if told["what"] == "train":
                 self.rounds_completed = told["rounds_completed"]
-                self._begin_turn(told)
+                with self.copying():
+                    self._begin_turn(told)
                 return True
             if told["what"] == "moments":
                 assert self.optimizer is not None
-                self._turns.answer(self.optimizer.state_tensors())
+                with self.copying():
+                    moments = self.optimizer.state_tensors()
+                self._turns.answer(moments)
             if told["what"] == "predict":
                 self._turns.answer(self._predictions())
             if told["what"] == "state":
-                self.values.give()
-                self._turns.answer(self.values.state_dict())
+                with self.copying():
+                    self.values.give()
+                    state = self.values.state_dict()
+                self._turns.answer(state)
 
     def _next(self) -> dict[str, Any]:
         """Return what to do next; called on the site's first process only."""
@@ -377,7 +385,8 @@ class OwnModel:
             self._first = None
         if not self._overwrites.is_over:
             self._overwrites.before(self.values.sample())
-        self.values.take()
+        with self.copying():
+            self.values.take()
         if self.optimizer is not None:
             self.optimizer.check()
         if self._schedule is not None:
@@ -404,7 +413,8 @@ class OwnModel:
 
     def _predictions(self) -> Tensor:
         assert self._predict is not None
-        self.values.give()
+        with self.copying():
+            self.values.give()
         model = self.values.model
         modes = [(module, module.training) for module in model.modules()]
         model.eval()

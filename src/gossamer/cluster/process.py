@@ -20,6 +20,7 @@ from gossamer.cluster import control
 from gossamer.cluster.checkpoint import Checkpoints
 from gossamer.cluster.connections import ProcessLink, connections_of
 from gossamer.cluster.control import Client, OtherRun
+from gossamer.cluster.copier import Copier
 from gossamer.cluster.job import Job
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.own_work import OwnWork
@@ -47,7 +48,6 @@ Work = Job | OwnWork
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
-FILES_AT_MOST_S = 600.0  # for reading or writing a state, which the others wait for
 RESTART_S = 60.0  # long enough for a coordinator that is started again by a program
 SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions, buffers and reports are below this
 CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
@@ -89,6 +89,7 @@ class Process(Participant):
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         self.progress = ProcessProgress()
+        self._copier = Copier(self._device, self.progress)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
 
@@ -151,6 +152,7 @@ class Process(Participant):
             finally:
                 self._thread.shutdown(wait=False)
                 self._arithmetic.shutdown(wait=False, cancel_futures=True)
+                self._copier.close()
 
     async def _take_part_in_one_run(self) -> dict[str, Any]:
         """Return the summary. Raises as `run` does, and `OtherRun` if there is another run to join.
@@ -191,6 +193,8 @@ class Process(Participant):
             asyncio.create_task(self._watch(), name="watch"),
             asyncio.create_task(self._report(), name="report"),
             asyncio.create_task(self._mind_reach(), name="reach"),
+            asyncio.create_task(self._copier.watch(), name="copies"),
+            asyncio.create_task(self._mind_own_work(), name="own work"),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -215,6 +219,9 @@ class Process(Participant):
         except OtherRun:  # whose coordinator knows nothing of this process
             raise
         except BaseException as error:  # a dismissal, divergence, a full disk, the user's own code
+            if not main.done():  # it would hear that it was given up, and join again
+                self.stop()
+                main.cancel()
             with suppress(OutOfSync):
                 await self._client.leave(self.cause_of(error), str(error) or type(error).__name__)
             raise
@@ -291,6 +298,7 @@ class Process(Participant):
             self.place, status.run_id, listen=line.listen, credentials=line.credentials,
             rate=line.rate, delay_s=line.delay_s, limits=self._limits(),
             num_workers=self.job.training.workers, num_syncers=self.job.method.num_syncers,
+            copier=self._copier,
         )  # fmt: skip
         self._peers = Peers(
             self.place, self._transport, lambda lost: self._events("lost", {"worker": lost})
@@ -438,17 +446,33 @@ class Process(Participant):
             for line in waits.due(peers, position, loop.time()):
                 _log.warning("%s", line)
 
+    async def _mind_own_work(self) -> None:
+        """Warn of each own work that hangs, as the coordinator may be away or go on waiting."""
+        told = None
+        while True:
+            await asyncio.sleep(self._report_every_s)
+            work = self.progress.stalled(self.job.deadline_s)
+            if work is not None and work != told:
+                told = work
+                print_stacks()
+                self._warn(
+                    f"this {self.role} has made no progress for {self.job.deadline_s:g} s in "
+                    f"{work.reason}; check its disk and its device. The calls that its threads "
+                    f"are in were printed to stderr"
+                )
+
     async def _aside(self, what: str, work: Callable[..., R], *args: Any) -> R:
-        """Do work of unknown length in the thread, and have the others wait for it."""
-        with self.progress.busy(what, FILES_AT_MOST_S):
-            return await asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
+        """Do work of unknown length in the thread; the others wait for as long as it advances."""
+        counted = partial(self.progress.run, what, work, *args)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
 
     async def _beside(self, work: Callable[[], R]) -> R:
         """Do arithmetic in a thread; see `gossamer.comm.context.Context.compute`.
 
         It has ended when this returns or raises, so that it does not write to reused memory.
         """
-        done = asyncio.get_running_loop().run_in_executor(self._arithmetic, work)
+        counted = partial(self.progress.run, "arithmetic on its parameters", work)
+        done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
         try:
             return await asyncio.shield(done)
         except asyncio.CancelledError:
@@ -510,4 +534,5 @@ class Process(Participant):
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
             beside=self._beside if self._is_large else None,
+            carrier_copies=True,
         )

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.cluster.connections import common_name_of
+from gossamer.cluster.copier import Copier, Copy
 from gossamer.cluster.inbox import Inbox, IncomingMessage, refusal_of
 from gossamer.cluster.letters import LetterInbox
 from gossamer.cluster.limits import Limits
@@ -79,6 +80,7 @@ class Receiver:
     Args:
         name_of: gives the name in a worker's certificate.
         route_to: gives the way to a worker.
+        copier: puts payloads on the worker's device; None: they stay in host memory.
     """
 
     worker: int
@@ -93,6 +95,7 @@ class Receiver:
     secure: bool
     name_of: Callable[[int], str]
     route_to: Callable[[int], Route]
+    copier: Copier | None = None
     # Payload by connection, while it has streams: a header may wait behind it.
     _connections: WeakValueDictionary[str, Meter] = field(default_factory=WeakValueDictionary)
     _streams: dict[int, int] = field(default_factory=dict)  # by sender
@@ -222,8 +225,18 @@ class Receiver:
         self.counters.bytes_received += len(trailer)
         check_trailer(trailer, entry.checksum)
         await asyncio.sleep(self.delay_s)
+        if self.copier is not None and entry.payload is not None:
+            await self._place(entry, self.copier.incoming(entry.payload), context)
         box.complete(entry)
         self.counters.taken_in += 1
+
+    async def _place(self, entry: IncomingMessage, copy: Tensor | Copy, context: Context) -> None:
+        """Replace a payload by its copy on the device; its sender waits for the verdict."""
+        if isinstance(copy, Copy):
+            sign = Reply("progress", entry.received)
+            copy = await copy.made(self.limits.keepalive / 4, lambda: self._reply(context, sign))
+        if entry.is_coming:
+            entry.payload = copy
 
     async def _fill(self, entry: IncomingMessage, context: Context, dog: Watchdog) -> None:
         """Chunks into the payload's memory."""

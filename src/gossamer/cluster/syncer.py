@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,7 +96,7 @@ class SyncerProcess(Process):
         progress = self.progress
         while True:
             await asyncio.sleep(self._report_every_s)
-            progress.counter += progress.waits > 0
+            progress.counter += progress.is_waiting
             standing = Standing(
                 round_started=-1,
                 rounds_completed=progress.rounds_completed,
@@ -116,7 +117,8 @@ class SyncerProcess(Process):
         if entry.start == "over":
             return None
         self.progress.start_clock()
-        state = self.job.method.init_syncer(self._replica, self.job.training.workers)
+        init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
+        state = await self._aside("making its first state", init)
         if entry.start == "checkpoint":
             state = await self._aside("loading a merge", self._checkpoints.load, state)
             self._events("back", {"merge": entry.round})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import faulthandler
+import itertools
 import sys
 import threading
 import time
@@ -14,12 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 from gossamer.cluster.own_model import OwnModel
 from gossamer.cluster.process_memory import return_unused_memory
 from gossamer.comm.context import TrainReport
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
+from gossamer.heartbeat import beat, listening
 from gossamer.members.messages import Busy
 from gossamer.members.participant import Stopped
 from gossamer.members.progress import Progress
@@ -30,6 +33,7 @@ from gossamer.training.replica import Replica
 R = TypeVar("R")
 
 NAP_S = 0.25  # a paced step notices so soon that it shall stop
+MOMENT_S = 0.25  # own work that ends sooner is not reported
 LARGE_MODEL_BYTES = 64 * 2**20
 
 
@@ -38,6 +42,31 @@ def print_stacks() -> None:
     # There may be no stderr, or one that is no file.
     with suppress(AttributeError, OSError, RuntimeError, TypeError, ValueError):
         faulthandler.dump_traceback(sys.stderr)
+
+
+class _BeatAfterCalls(TorchFunctionMode):
+    """Makes a heartbeat of each PyTorch call of this thread."""
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        beat()
+        return result
+
+
+@dataclass(eq=False)
+class _Working:
+    """Gossamer's own work that is under way; see `ProcessProgress.working`."""
+
+    busy: Busy
+    is_awaited: bool
+    began_s: float
+    advanced_s: float
 
 
 @dataclass
@@ -49,24 +78,77 @@ class ProcessProgress(Progress):
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
-    num_busy: int = 0  # works between steps so far
+    _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with their last moment
+    _workings: list[_Working] = field(default_factory=list)  # the oldest first
 
     @contextmanager
     def busy(self, reason: str, at_most_s: float) -> Iterator[None]:
-        """Do work of unknown length between two steps: the others are told to wait for it."""
-        self.num_busy += 1
-        work = Busy(number=self.num_busy, reason=reason, at_most_s=at_most_s)
+        """Do the user's work between two steps: the others are told to wait for it."""
+        work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         self.busy_works[work] = time.monotonic() + at_most_s
         try:
             yield
         finally:
             del self.busy_works[work]
 
+    @contextmanager
+    def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:
+        """Do Gossamer's own work in this thread; its heartbeats count as progress.
+
+        They count only for the oldest work under way, and not during training: otherwise work in
+        the background, which may come again and again, would hide a hang.
+
+        Args:
+            reason: what it is, such as "saving a checkpoint".
+            is_awaited: training or older work waits for this, so its heartbeats always count.
+        """
+        now_s = time.monotonic()
+        work = _Working(Busy(number=next(self._numbers), reason=reason), is_awaited, now_s, now_s)
+
+        def advance() -> None:
+            oldest = self._oldest() or work
+            work.advanced_s = time.monotonic()
+            if is_awaited or oldest is work:
+                oldest.advanced_s = work.advanced_s
+                self.counter += is_awaited or not self.trainings
+
+        advance()  # before a report can name it: its lease begins now
+        self._workings.append(work)
+        try:
+            with listening(advance), _BeatAfterCalls():
+                yield
+        finally:
+            advance()
+            self._workings.remove(work)
+
+    def run(self, reason: str, work: Callable[..., R], *args: Any) -> R:
+        """Return `work(*args)`, which is Gossamer's own work; see `working`."""
+        with self.working(reason):
+            return work(*args)
+
+    def _oldest(self) -> _Working | None:
+        return next(iter(self._workings), None)
+
     def busy_with(self) -> Busy | None:
-        """Return the work under way that may last longest; None where there is none."""
-        works = dict(self.busy_works)  # another thread may end one now
-        return max(works, key=works.__getitem__, default=None)
+        """Return the work that the others may have to wait for; None where there is none."""
+        if works := dict(self.busy_works):  # another thread may end one now
+            return max(works, key=works.__getitem__)
+        work = self._oldest()
+        if work is None or time.monotonic() - work.began_s < MOMENT_S:
+            return None
+        return work.busy if work.is_awaited or not self.trainings else None
+
+    def stalled(self, patience_s: float) -> Busy | None:
+        """Return own work that has not advanced for `patience_s`; None where there is none."""
+        work = self._oldest()
+        is_stalled = work is not None and time.monotonic() - work.advanced_s > patience_s
+        return work.busy if work is not None and is_stalled else None
+
+    @property
+    def is_waiting(self) -> bool:
+        # Waiting is excused without progress, and one task may wait while another's work hangs.
+        return super().is_waiting and self.busy_with() is None
 
     def start_clock(self) -> None:
         """Start the clock: what came before the worker had a state counts for nothing."""

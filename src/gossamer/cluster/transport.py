@@ -23,6 +23,7 @@ from torch import Tensor
 
 from gossamer.cluster.certs import Credentials, place_name, protected_address
 from gossamer.cluster.connections import new_server
+from gossamer.cluster.copier import Copier, Copy
 from gossamer.cluster.inbox import Inbox
 from gossamer.cluster.letters import LetterInbox, LetterOutbox
 from gossamer.cluster.limits import Limits
@@ -55,6 +56,7 @@ class GrpcTransport(Transport, Mail):
         rate: bytes per second each way, to play a thin line; None: as fast as it goes.
         delay_s: one-way delay to play.
         num_workers, num_syncers: of the run, see `place_name`.
+        copier: copies payloads from and to a device; None: they are in host memory.
 
     Raises `ConfigError` where plain text would leave this machine. `start` first; everything is
     called in the event loop's thread.
@@ -72,6 +74,7 @@ class GrpcTransport(Transport, Mail):
         delay_s: float = 0.0,
         num_workers: int | None = None,
         num_syncers: int | None = None,
+        copier: Copier | None = None,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
@@ -83,6 +86,7 @@ class GrpcTransport(Transport, Mail):
         self._listen, self._credentials = listen, credentials
         protected_address(listen, credentials)
         self._limits = limits or Limits()
+        self._copier = copier
         self.counters = Counters()
         self.life = os.urandom(ID_BYTES)
         self.inbox = Inbox(worker, self._limits)
@@ -108,6 +112,7 @@ class GrpcTransport(Transport, Mail):
         receiver = Receiver(
             self.worker, self.run_id, self.life, self._limits, self.inbox, self.mailbox, self._down,
             self._delay_s, self.counters, self._credentials is not None, self._name_of, self._peer,
+            self._copier,
         )  # fmt: skip
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             MESSAGE: grpc.stream_stream_rpc_method_handler(receiver.message),
@@ -196,13 +201,16 @@ class GrpcTransport(Transport, Mail):
         header = self._header(message)
         earlier = [s for s in self._sendings if s.precedes(header)]
         route = self._peer(message.dst)
-        sending = Sending(header, message.payload, route, self._sender, after=earlier)
+        sending = Sending(header, self._payload(message), route, self._sender, after=earlier)
         if self.inbox.is_lost(message.dst):
             sending.abandon(PeerLost(f"worker {message.dst} is gone"))
             return sending
         self._sendings[sending] = None
         sending.when_done(self._forget)
         return sending
+
+    def _payload(self, message: Outgoing) -> Tensor | Copy:
+        return message.payload if self._copier is None else self._copier.outgoing(message)
 
     def _header(self, message: Outgoing) -> Header:
         check(not self._closed, "a transport that is closed sends nothing")
@@ -253,7 +261,7 @@ class GrpcTransport(Transport, Mail):
     def dispatch_letter(self, letter: Outgoing) -> None:
         header = self._header(letter)
         if not self.inbox.is_lost(letter.dst):
-            self.letters.post(header, letter.payload)
+            self.letters.post(header, self._payload(letter))
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         return self.mailbox.poll(src, kind, part)
@@ -275,7 +283,7 @@ class GrpcTransport(Transport, Mail):
 
     # ---------------------------------------------------------------------------------- its tasks
 
-    def _start_letter(self, header: Header, payload: Tensor) -> Sending:
+    def _start_letter(self, header: Header, payload: Tensor | Copy) -> Sending:
         return Sending(header, payload, self._peer(header.receiver), self._sender)
 
     def _peer(self, worker: int) -> Route:

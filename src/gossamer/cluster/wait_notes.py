@@ -34,7 +34,7 @@ class WaitNotes:
         self._position, lines = position, []
         for peer in awaited:
             if peer.busy is not None:
-                why = f"is busy with {peer.busy.reason}, for at most {peer.busy.at_most_s:g} s"
+                why = f"is {peer.busy.described()}"
                 del self._since_s[peer.worker]
             elif (waited_s := now_s - self._since_s[peer.worker]) >= self._after_s:
                 why = f"has sent nothing for {waited_s:.3g} s; it may be slow, or in its first step"

@@ -17,7 +17,7 @@ from gossamer.cluster.export import read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.journal import Journal
 from gossamer.cluster.own_work import OwnWork
-from gossamer.cluster.process import FILES_AT_MOST_S, Events, Process, Work, silent
+from gossamer.cluster.process import Events, Process, Work, silent
 from gossamer.cluster.reservations import free_port, keep_place
 from gossamer.cluster.results import FINAL, read_summary, write_summary
 from gossamer.cluster.tensor_file import Aside
@@ -26,7 +26,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import places_of, shared_tensors
+from gossamer.comm.state import places_of, settle, shared_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.members.context import WorkerContext
 from gossamer.members.donor import Donor
@@ -187,7 +187,7 @@ class WorkerProcess(Process, Worker):
                 self.stop()  # a peer has ended first, and only the coordinator could leave it out
                 raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
             counters, busy = self._transport.counters, progress.busy_with()
-            if busy is None:  # such work has a time limit of its own
+            if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
             standing = Standing(
                 round_started=progress.round_started,
@@ -328,7 +328,9 @@ class WorkerProcess(Process, Worker):
         def load() -> MethodState:
             if round_index not in checkpoints.numbers():  # the coordinator's store may be old
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
-            return checkpoints.load(round_index, replica, self.job.method.init(replica))
+            state = checkpoints.load(round_index, replica, self.job.method.init(replica))
+            settle(state, replica)  # here, so that the event loop finds nothing left to copy
+            return state
 
         self._saved_round = round_index
         return await self._aside("loading a checkpoint", load)
@@ -437,14 +439,14 @@ class WorkerProcess(Process, Worker):
     async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
         """Write a checkpoint, then report its round: listeners count on finding it."""
         assert self._checkpoints is not None
-        await self._written(asyncio.to_thread(self._checkpoints.write, snapshot), snapshot.number)
+        work = self.progress.run, "saving a checkpoint", self._checkpoints.write, snapshot
+        await self._written(asyncio.to_thread(*work), snapshot.number)
         self._events("boundary", told)
 
     async def _finish_writing(self) -> None:
         """Wait for the checkpoint that is being written, if there is one. Raises its error."""
         if self._writing is not None:
-            with self.progress.busy("saving a checkpoint", FILES_AT_MOST_S):
-                await asyncio.wait([self._writing])  # goes on if this is cancelled
+            await asyncio.wait([self._writing])  # goes on if this is cancelled
             done, self._writing = self._writing, None
             done.result()
 

@@ -4,8 +4,8 @@ A world supplies a carrier for messages and letters, and a trainer; these decide
 takes. The rest is here: counting bytes, noting progress, and exchanging nothing with a worker that
 has left the round.
 
-Carriers send from host memory. So payloads are copied here between host memory and the replica's
-device, and methods only see tensors on that device.
+Payloads travel in host memory, and methods only see tensors on the replica's device. They are
+copied here, unless the carrier does that beside the event loop (`cluster.copier`).
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class _Followed:
         await self._course.hear(self._key, self._transfer.delivered())
 
 
-def _from_host(message: Outgoing) -> Outgoing:
+def in_host_memory(message: Outgoing) -> Outgoing:
     """Return a message or letter with its payload in host memory."""
     payload = to_host(message.payload)
     return message if payload is message.payload else replace(message, payload=payload)
@@ -107,6 +107,7 @@ class WorkerContext(Outlet, Mail):
         norm_ratio_max, cuts_averages: see `gossamer.comm.context.Context`.
         training: settings of the workers' training.
         beside: does arithmetic beside the event loop; None: it is done in it.
+        carrier_copies: the carrier takes and gives payloads on the replica's device.
 
     Attributes:
         course: records what a method is answered, or replays it; None: neither.
@@ -143,6 +144,7 @@ class WorkerContext(Outlet, Mail):
         norm_ratio_max: float | None = None,
         cuts_averages: bool = True,
         beside: Beside | None = None,
+        carrier_copies: bool = False,
     ) -> None:
         self.worker, self.num_workers, self.num_rounds = worker, num_workers, num_rounds
         self.syncers = tuple(range(num_workers, num_workers + num_syncers))
@@ -150,6 +152,7 @@ class WorkerContext(Outlet, Mail):
         self.norm_ratio_max, self.tokens = norm_ratio_max, training.tokens
         self.cuts_averages, self._settings = cuts_averages, training
         self._trainer, self._carrier, self._beside = trainer, carrier, beside
+        self._copies = not carrier_copies
         self._members, self._boundary, self._report = members, boundary, report
         self._warn, self._warned_of = warn, set[str]()
         self.exchanges = Exchanges()
@@ -247,7 +250,7 @@ class WorkerContext(Outlet, Mail):
             self.course.leave()
         transfer: Transfer = _Unsent(message.dst)
         if self._members().takes_part(message.dst, round_index):
-            transfer = self._carrier.dispatch(_from_host(message))
+            transfer = self._carrier.dispatch(in_host_memory(message) if self._copies else message)
         return transfer if self.course is None else _Followed(transfer, self.course, message)
 
     def _charge(self, round_index: int, message: Outgoing) -> None:
@@ -280,7 +283,8 @@ class WorkerContext(Outlet, Mail):
                 raise
             progress.counter += 1
             progress.in_vain_s.pop((src, tag.phase), None)
-            payload = to_device(payload, self.replica.parameters.device)
+            if self._copies:
+                payload = to_device(payload, self.replica.parameters.device)
         try:
             return payload if read is None else await self.compute(read, payload)
         except PayloadCorrupt as error:
@@ -397,14 +401,14 @@ class WorkerContext(Outlet, Mail):
         self._charge(self.round_index, letter)
         if self.course is not None:
             self.course.leave()
-        self._carrier.dispatch_letter(_from_host(letter))
+        self._carrier.dispatch_letter(in_host_memory(letter) if self._copies else letter)
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         take = partial(self._carrier.poll, src, kind, part)
         key = ("poll", src, kind, part)
         letter = take() if self.course is None else self.course.poll(key, take)
-        if letter is None:
-            return None
+        if letter is None or not self._copies:
+            return letter
         payload = to_device(letter.payload, self.replica.parameters.device)
         return letter if payload is letter.payload else replace(letter, payload=payload)
 

@@ -93,7 +93,13 @@ class Busy(Message):
 
     number: Counter  # counts those of this process
     reason: Short
-    at_most_s: Annotated[float, Field(gt=0, le=LONGEST_BUSY_S)]  # from its beginning
+    # From its beginning. None: it is Gossamer's own, and may last for as long as it advances.
+    at_most_s: Annotated[float, Field(gt=0, le=LONGEST_BUSY_S)] | None = None
+
+    def described(self) -> str:
+        """Return it as text that follows "worker 3 is"."""
+        bound = "" if self.at_most_s is None else f", for at most {self.at_most_s:g} s"
+        return f"busy with {self.reason}{bound}"
 
 
 class Peer(Message):

@@ -47,7 +47,7 @@ def note_of(membership: Membership) -> str:
             f"it again"
         )
     busy = [
-        f"{s.role} {s.worker} is busy with {s.busy.reason}, for at most {s.busy.at_most_s:g} s"
+        f"{s.role} {s.worker} is {s.busy.described()}"
         for s in seats
         if s.busy is not None and s.busy_told
     ]

@@ -94,7 +94,7 @@ class Seat:
     def occupy(self, busy: Busy | None, now_s: float) -> None:
         """Note that work between two steps has begun or ended; its end renews the lease."""
         if busy != self.busy:
-            until_s = now_s if busy is None else now_s + busy.at_most_s
+            until_s = now_s if busy is None else now_s + (busy.at_most_s or 0.0)
             self.busy, self.busy_since_s = busy, now_s
             self.busy_until_s = min(until_s, self.last_progress_s + LONGEST_BUSY_S)
 
@@ -206,6 +206,11 @@ def overdue(seat: Seat, now_s: float, plan: Plan, newest_started: int) -> str | 
 
 def _why_overdue(seat: Seat, plan: Plan) -> str:
     """Return what a worker has not done in time, and how to allow it more."""
+    if seat.busy is not None and seat.busy.at_most_s is None:
+        return (
+            f"no progress for {plan.deadline_s:g} s in {seat.busy.reason}; check its disk and its "
+            f"device"
+        )
     if seat.busy is not None:
         return (
             f"busy with {seat.busy.reason} for longer than the {seat.busy.at_most_s:g} s that it "

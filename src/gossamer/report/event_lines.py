@@ -66,7 +66,8 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "lost", _:
             return f"{who} is gone"
         case "busy", {"reason": reason, "at_most_s": at_most_s}:
-            return f"{who} is busy with {reason}, for at most {at_most_s:g} s"
+            bound = "" if at_most_s is None else f", for at most {at_most_s:g} s"
+            return f"{who} is busy with {reason}{bound}"
         case "leaving", {"worker": None, "round": index}:
             return f"{who} save before round {index}, and end, as the run was stopped"
         case "leaving", {"round": index}:
