@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.book import Book
+from gossamer.errors import UnknownVersion
 from gossamer.files import SCHEMA_VERSION, to_json, write_atomically
 
 KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are told in people's words too
@@ -40,7 +41,7 @@ class Journal:
         """Take note of an event of the worker's."""
         try:
             self._note(kind, fields)
-        except (OSError, ValueError) as error:  # the second: a line of it is damaged
+        except (OSError, ValueError) as error:  # the second: a line is damaged, or unknown
             if not self._has_failed:
                 self._has_failed = True
                 self._warn(f"cannot write {self.path}: {error}; the run goes on without it")
@@ -73,9 +74,13 @@ class Journal:
             return []
         text = self.path.read_text(encoding="utf-8", errors="replace")
         whole, _, torn = text.rpartition("\n")
+        events = [json.loads(line) for line in whole.split("\n") if line]
+        for event in events:
+            if event.get("schema_version") not in (None, SCHEMA_VERSION):
+                raise UnknownVersion.of(self.path, event["schema_version"], [SCHEMA_VERSION])
         if torn:
             write_atomically(self.path, whole + "\n" if whole else "")
-        return [json.loads(line) for line in whole.split("\n") if line]
+        return events
 
     def _write(self, kind: str, fields: dict[str, Any]) -> None:
         text = to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **fields}) + "\n"

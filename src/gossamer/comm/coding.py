@@ -22,6 +22,7 @@ from gossamer.codec import PLAIN, codec_of
 from gossamer.codec.base import as_bytes, from_bytes
 from gossamer.comm.checks import checked
 from gossamer.errors import EncodingError, PayloadCorrupt
+from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
@@ -40,12 +41,14 @@ class Coding:
         residual: error feedback: what this worker's payloads have lost so far [n], zero at first.
             It is averaged with the values, and written to when an average is adopted. Over any
             number of averages, M times what was adopted and all residuals sum to what was given.
+        since: what all members hold, bit for bit [n]; an average encodes the differences to it.
     """
 
     codec: str = PLAIN
     parts: int = 1
     exact_tail: int = 0
     residual: Tensor | None = None
+    since: Tensor | None = None
 
     def of(self, values: Tensor) -> Written:
         """`values` [n] under this coding; a view of them."""
@@ -61,6 +64,18 @@ class Coding:
 
 AS_IS = Coding()
 """Nothing is encoded."""
+
+
+def start_of(codec: str, *agreed: Tensor) -> Tensor | None:
+    """Return copies of vectors that all members hold, for `Coding.since`; None without a codec."""
+    tell("start_of and Coding(since=...) are now gossamer.comm.common.CommonVectors")
+    return None if codec == PLAIN else torch.cat(agreed)
+
+
+def own_coding(coding: Coding) -> Coding:
+    """Return the coding that a method has passed itself, and tell its author that it need not."""
+    tell("coding= is no longer needed: averages and mixes apply the method's `codec` themselves")
+    return coding
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import torch
@@ -38,13 +38,13 @@ from gossamer.comm.agreement import (
     wait_for_change,
 )
 from gossamer.comm.checks import checksum
-from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined
+from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined, own_coding
 from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import (
     CollectiveFailed,
     CommError,
@@ -81,6 +81,7 @@ async def all_reduce_until_complete(
     parts: int = 1,
     again: Callable[[], object] | None = None,
     flag: Flag | None = None,
+    coding: Coding | None = None,
 ) -> Round:
     """Average `values` over the members in place, repeating the whole all-reduce until it holds.
 
@@ -92,6 +93,7 @@ async def all_reduce_until_complete(
         fragment: which one `values` are, where a vector is averaged in fragments.
         parts: see `Coding`.
         again, flag: see `all_reduce_mean`.
+        coding: in place of the method's codec.
 
     Returns:
         The round with the members of the attempt that succeeded (workers that are gone left out).
@@ -105,7 +107,10 @@ async def all_reduce_until_complete(
     """
     await ctx.compute(check_finite, ctx, values, f"{kind} vector")
     name = kind if fragment is None else f"{kind}.{fragment}"
-    coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
+    if coding is None:
+        coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
+    elif own_coding(coding).since is not None:
+        return await _all_reduce_differences(ctx, round_, kind, values, step=step, coding=coding)
     attempt, disputes = 0, Disputes()
     for _ in range(ATTEMPTS_MAX):
         if ctx.worker not in round_.members:
@@ -133,6 +138,19 @@ async def all_reduce_until_complete(
         else:
             return round_
     raise CollectiveFailed(f"{kind} all-reduce of round {round_.index}: {ATTEMPTS_MAX} attempts")
+
+
+async def _all_reduce_differences(
+    ctx: Context, round_: Round, kind: str, values: Tensor, *, step: int, coding: Coding
+) -> Round:
+    """Average how far `values` are from `coding.since`, which all members hold alike."""
+    assert coding.since is not None
+    moved = await ctx.compute(torch.sub, values, coding.since)
+    plain = replace(coding, since=None)
+    agreed = await all_reduce_until_complete(ctx, round_, kind, moved, step=step, coding=plain)
+    if len(agreed.members.workers) > 1:  # else they are their own mean, to the last bit
+        await ctx.compute(torch.add, moved, coding.since, out=values)
+    return agreed
 
 
 async def all_reduce_mean(
@@ -301,15 +319,18 @@ async def average_survivors(
     out: Tensor | None = None,
     parts: int = 1,
     feedback: bool = True,
+    exact: bool = False,
+    coding: Coding | None = None,
 ) -> tuple[int, ...]:
     """Average `values` in place over those of `group` whose links hold; the others keep their own.
 
     Args:
         values: flat, contiguous; same length on all workers of the group.
         group: sorted workers, by default the round's members.
-        traffic: see `Outgoing`.
+        traffic, exact: see `traffic_of`.
         out: like `values`; takes the average in their place, and they stay as they are.
         parts, feedback: see `Encoding.coding`.
+        coding: in place of the method's codec.
 
     Returns:
         The survivors as this worker knows them; (worker,) alone where its own links failed.
@@ -320,8 +341,18 @@ async def average_survivors(
         if out is not None:
             await ctx.compute(out.copy_, values)
         return (ctx.worker,)
-    coding = AS_IS
-    if traffic.is_encoded:
+    traffic = traffic_of(traffic, exact=exact)
+    if coding is not None:
+        if (since := own_coding(coding).since) is not None:
+            moved, plain = await ctx.compute(torch.sub, values, since), replace(coding, since=None)
+            survivors = await average_survivors(
+                ctx, round_, kind, moved, group=group, traffic=traffic, coding=plain
+            )
+            await ctx.compute(torch.add, moved, since, out=values if out is None else out)
+            return survivors
+    elif not traffic.is_encoded:
+        coding = AS_IS
+    else:
         encoding = ctx.encoding
         coding = await ctx.compute(encoding.coding, kind, values, parts=parts, feedback=feedback)
     vector = await ctx.compute(coding.of, values)

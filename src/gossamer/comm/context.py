@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.comm.ledger import own_bytes
 from gossamer.comm.tags import Members, Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
 
 if TYPE_CHECKING:
@@ -55,6 +55,7 @@ class MethodState:
     Args:
         residuals: what this worker's encoded payloads have lost so far, by vector, where there is
             error feedback (see `comm.coding`). The worker's own: a joiner's start at zero.
+        residual: the same in one vector, for methods that pass a `Coding` of their own.
 
     Attributes:
         equals_parameters: names of the tensors that hold the replica's parameters at every
@@ -70,6 +71,7 @@ class MethodState:
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
+    residual: Tensor | None = field(default=None, metadata={"own": True})
 
     def note_rounded(self) -> None:
         """Note that the tensors have come from a donor with fewer bits than that one holds."""
@@ -135,9 +137,17 @@ class Transfer(Protocol):
 class Outlet(Protocol):
     """Sends messages: callers use `send`, implementations define `dispatch`."""
 
-    def send(self, dst: int, tag: Tag, payload: Tensor, traffic: Traffic = PAYLOAD) -> Transfer:
-        """Start a transfer; does not wait. For the arguments see `Outgoing`."""
-        return self.dispatch(Outgoing(dst, tag, payload, traffic))
+    def send(
+        self,
+        dst: int,
+        tag: Tag,
+        payload: Tensor,
+        traffic: Traffic = PAYLOAD,
+        *,
+        exact: bool = False,
+    ) -> Transfer:
+        """Start a transfer; does not wait. For the arguments see `Outgoing` and `traffic_of`."""
+        return self.dispatch(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact)))
 
     @abstractmethod
     def dispatch(self, message: Outgoing) -> Transfer:

@@ -8,10 +8,11 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.shown import Shown
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of
 
@@ -115,6 +116,8 @@ async def mix_neighbours(
     *,
     step: int = 0,
     traffic: Traffic = PAYLOAD,
+    exact: bool = False,
+    coding: Coding | None = None,
 ) -> tuple[int, ...]:
     """`x_i <- x_i + sum_j W_ij (x_j - x_i)` in place over the neighbours whose edge held.
 
@@ -127,14 +130,16 @@ async def mix_neighbours(
         neighbours: (peer, W_ij), sorted by peer; both ends give the same weight. See
             `MixingGraph.neighbours`.
         step: position in the round, where a round has several.
-        traffic: see `Outgoing`.
+        traffic, exact: see `traffic_of`.
+        coding: see `Shown`.
 
     Returns:
         The peers that were mixed with.
 
     Raises `NonFiniteError` where this worker's own values are not finite; nothing was sent.
     """
-    mine = await ctx.compute(Shown, ctx, kind, values, traffic=traffic)
+    traffic = traffic_of(traffic, exact=exact)
+    mine = await ctx.compute(Shown, ctx, kind, values, traffic=traffic, coding=coding)
     peers = [peer for peer, _ in neighbours]
     tag = round_.tag(kind, step=step)
     received = await exchange(ctx, tag, mine, peers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.shown import Shown
 from gossamer.errors import CommError
@@ -17,6 +18,7 @@ async def average_pair(
     partner: int | None,
     *,
     parts: int = 1,
+    coding: Coding | None = None,
 ) -> bool:
     """Average `values` with `partner`'s in place; on any failure both keep their own.
 
@@ -25,11 +27,11 @@ async def average_pair(
 
     With a codec each moves half of the way that the payloads tell of: `x + (Q(y) - Q(x)) / 2`. Then
     the sum is conserved (to rounding), and the two differ by what the codec could not hold.
-    `parts`: see `Coding`.
+    `parts`, `coding`: see `Shown`.
     """
     if partner is None:
         return True
-    theirs = await partners_values(ctx, round_, kind, values, partner, parts=parts)
+    theirs = await partners_values(ctx, round_, kind, values, partner, parts=parts, coding=coding)
     if theirs is None:
         return False
     await ctx.compute(average_, values, theirs)
@@ -44,6 +46,7 @@ async def partners_values(
     partner: int,
     *,
     parts: int = 1,
+    coding: Coding | None = None,
 ) -> Tensor | None:
     """The first half of `average_pair`: `partner`'s values, or None where the exchange failed.
 
@@ -51,7 +54,7 @@ async def partners_values(
     any longer, and they need no copy. With a codec they are as they look from here: my own and the
     difference that the payloads tell of.
     """
-    mine = await ctx.compute(Shown, ctx, kind, values, parts=parts)
+    mine = await ctx.compute(Shown, ctx, kind, values, parts=parts, coding=coding)
     tag = round_.tag(kind)
     transfer = ctx.send(partner, tag, mine.payload)
     try:

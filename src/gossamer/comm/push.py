@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import LAST_LOOK
 from gossamer.comm.context import Context, Round
 from gossamer.comm.shown import Shown
@@ -20,6 +21,7 @@ async def push_shares(
     arcs: Sequence[tuple[int, int]],
     *,
     step: int = 0,
+    coding: Coding | None = None,
 ) -> None:
     """Keep an equal share of `mass`, push one along each of my outgoing arcs, add what comes in.
 
@@ -32,6 +34,7 @@ async def push_shares(
             which no codec touches. What a codec cannot hold of a share its sender keeps.
         arcs: (from, to), all of this step, the same on all workers.
         step: position in the round, where a round has several.
+        coding: see `Shown`.
 
     Raises `NonFiniteError` where `mass` is not finite, or more than the codec can hold; nothing was
     sent.
@@ -40,7 +43,7 @@ async def push_shares(
     senders = [a for a, b in arcs if b == ctx.worker]
     tag = round_.tag(kind, step=step)
     split = await ctx.compute(lambda: mass.mul_(1 / (1 + len(receivers))).clone())
-    share = await ctx.compute(Shown, ctx, kind, split, exact_tail=1)
+    share = await ctx.compute(Shown, ctx, kind, split, exact_tail=1, coding=coding)
     if (kept := await ctx.compute(share.kept)) is not None:
         await ctx.compute(mass.add_, kept, alpha=len(receivers))
     transfers = [ctx.send(peer, tag, share.payload) for peer in receivers]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from gossamer.comm.checks import check_norms, is_finite
-from gossamer.comm.coding import AS_IS, Coding
+from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
@@ -49,6 +49,7 @@ class Shown:
         parts, exact_tail: see `Coding`.
         traffic: in which the payload is to go.
         is_bounded: `norm_ratio_max` holds for them; not for what is counted or measured.
+        coding: in place of the method's codec.
 
     Attributes:
         payload: what to send, in `traffic`.
@@ -67,9 +68,13 @@ class Shown:
         exact_tail: int = 0,
         traffic: Traffic = PAYLOAD,
         is_bounded: bool = True,
+        coding: Coding | None = None,
     ) -> None:
         check_finite(ctx, values, f"{kind} vector")
-        coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
+        if coding is not None:  # what a mix cannot encode stays with its worker: no residual
+            coding = own_coding(Coding(coding.codec, coding.parts, coding.exact_tail))
+        else:
+            coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
         self.traffic, self._written = traffic, coding.of(values)
         self._norm_ratio_max = ctx.norm_ratio_max if is_bounded else None
         with encoding_errors(ctx, kind):

@@ -24,6 +24,8 @@ _OWN = "residuals"  # of each worker alone: no donor gives them
 def state_tensors(state: MethodState) -> dict[str, Tensor]:
     """Return all tensors of a state by name, those of the worker alone last; not copies."""
     own = {f"{_OWN}.{name}": residual for name, residual in state.residuals.items()}
+    if isinstance(state.residual, Tensor):
+        own["residual"] = state.residual
     return shared_tensors(state) | own
 
 
@@ -75,7 +77,8 @@ def check_state(state: object, replica: Replica) -> MethodState:
 
 
 def _fields(state: MethodState) -> dict[str, Any]:
-    return {f.name: getattr(state, f.name) for f in dataclasses.fields(state) if f.name != _OWN}
+    shared = (f for f in dataclasses.fields(state) if f.name != _OWN and "own" not in f.metadata)
+    return {f.name: getattr(state, f.name) for f in shared}
 
 
 def with_tensors(kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, Any]) -> S:
@@ -101,7 +104,7 @@ def settle(state: MethodState, replica: Replica) -> None:
     Integers are a method's counters, which it reads one by one, and stay in host memory.
     """
     device = replica.parameters.device
-    for name, value in _fields(state).items():
+    for name, value in (_fields(state) | {"residual": state.residual}).items():
         if isinstance(value, Tensor) and value.is_floating_point():
             setattr(state, name, to_device(value, device))
     for name, residual in state.residuals.items():

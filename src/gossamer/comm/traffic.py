@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from gossamer.migrations.notices import tell
+
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
@@ -35,3 +37,11 @@ CONTROL = Traffic(
     is_encoded=False, is_scaled=False, may_fail=False, is_checked=False, goes_first=True
 )
 """Votes, counters, predictions and buffers."""
+
+
+def traffic_of(traffic: Traffic, *, exact: bool) -> Traffic:
+    """Return the class of traffic that a call asks for: `exact` is the former name of `CONTROL`."""
+    if not exact:
+        return traffic
+    tell("exact=True is now traffic=gossamer.comm.traffic.CONTROL")
+    return CONTROL

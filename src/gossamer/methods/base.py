@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 
 from pydantic import Field, model_validator
+from torch import Tensor
 
 from gossamer.codec import PLAIN, check_codec, is_sparse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
 from gossamer.errors import ConfigError
+from gossamer.migrations import names
+from gossamer.migrations.notices import tell
 from gossamer.settings import Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -55,6 +58,7 @@ class Method(Settings):
 
     name: ClassVar[str]
     since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max",)
+    State: ClassVar[Any] = names.StateClass()
 
     inner_steps: int = Field(
         100,
@@ -147,6 +151,18 @@ class Method(Settings):
         residuals = state.residuals if wanted and sends.averages else None
         codec, across = (PLAIN, self.codec) if sends.across else (self.codec, PLAIN)
         return Encoding(codec, sends.codec_down, across, residuals)
+
+    def new_residual(self, replica: Replica, parts: int = 1) -> Tensor | None:
+        """Return the start of `MethodState.residual`, [parts P]; None without error feedback."""
+        tell("new_residual is no longer needed: averages keep their errors in state.residuals")
+        if self.codec == PLAIN or self.encoding(MethodState()).residuals is None:
+            return None
+        return replica.parameters.new_zeros(parts * replica.parameters.numel())
+
+    @property
+    def overlaps(self) -> bool:
+        """Return whether part of the communication is hidden behind training. Nothing uses it."""
+        return names.overlaps(self)
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

@@ -51,7 +51,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from pydantic import Field, model_validator
@@ -62,6 +62,8 @@ from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbou
 from gossamer.comm.news import News, RoundTime, steps_by_speed
 from gossamer.comm.shown import Shown
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
+from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
 from gossamer.outer.nesterov import nesterov_step_
@@ -109,6 +111,11 @@ class GASLoC(Method):
         description="accept settings with which the workers' parameters drift apart; false: "
         "refuse them",
     )
+
+    def __new__(cls, **values: Any) -> Any:
+        # Settings of the first release's class of this name lead to what it is called now.
+        name, settings = upgrade_method(cls.name, values)
+        return super().__new__(cls) if name == cls.name else AcceleratedGASLoC(**settings)
 
     @model_validator(mode="after")
     def _budget_is_used(self) -> GASLoC:
