@@ -25,6 +25,7 @@ from gossamer.commands import (
     bandwidth,
     certs,
     compare,
+    export,
     goodput,
     init,
     inspect,
@@ -81,7 +82,7 @@ planning = typer.Typer(rich_markup_mode="markdown")
 SIMULATING = "Simulate"
 PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
     SIMULATING: (compare.demo, init.init, train.train, compare.compare),
-    "Look at runs": (report.report, watch.watch, model.sample, model.sensitivity),
+    "Look at runs": (report.report, watch.watch, export.export, model.sample, model.sensitivity),
     "Run between real processes": (
         launch.launch,
         status.status,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.job import DEADLINE_S, Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
-from gossamer.config import Recipe
+from gossamer.config import Recipe, recipe_tables
 from gossamer.files import digest_of_files
 from gossamer.members.settings import FoundingSettings
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 def job_of(recipe: Recipe) -> Job:
     """Return the job that all processes must agree on. Raises `ConfigError` for unusable data."""
     deadline_s, saved = recipe.network.deadline, recipe.run.checkpoint_every
+    tables = recipe_tables(recipe)
     return Job(
         method=recipe.method,
         task=recipe.task.build(recipe.train),
@@ -30,6 +31,7 @@ def job_of(recipe: Recipe) -> Job:
         checkpoint_every=1 if saved is None else saved,
         about_task=_about_task(recipe),
         tape=recipe.run.tape,
+        recipe={name: tables[name] for name in ("seed", "task", "train")},
     )
 
 

@@ -262,6 +262,7 @@ def test_parameters_come_back_bit_for_bit(tmp_path: Path, recipe: Recipe) -> Non
     parameters = torch.randn(6, 5, generator=torch.Generator().manual_seed(1)).T  # not contiguous
     shared = parameters[0]
     folder.write_parameters(recipe, parameters, {"a": shared, "tied": shared})
+    folder.write_summary({"method": "diloco"})
     assert torch.equal(folder.worker_parameters(), parameters)
     model = folder.averaged_model()
     assert torch.equal(model["a"], shared)

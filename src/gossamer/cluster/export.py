@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 from inspect import signature
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
+import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from gossamer.checkpoint_folders import complete, written_aside
-from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.checkpoint_folders import written_aside
 from gossamer.cluster.job import Job
-from gossamer.cluster.results import FINAL
+from gossamer.cluster.selection import select_models
 from gossamer.cluster.tensor_file import read_tensors, storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.heartbeat import beating_while_written
-from gossamer.measure.replicas import average
+from gossamer.mixing.merge import mean_of
+from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")
+_log = logging.getLogger(__name__)
 
 
 @runtime_checkable
@@ -51,32 +54,33 @@ def read_vectors(path: Path) -> Vectors:
     return tensors["parameters"], tensors["buffers"], tensors["counters"]
 
 
-def _newest_models(run: Path) -> list[Path]:
-    """Return the files with the workers' final models, or of the newest round that all have saved.
+def read_average(paths: Sequence[Path]) -> Vectors:
+    """Return the average of the workers' vectors in files. Raises `CheckpointError`.
 
-    Raises `ConfigError` if there are none.
+    The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
+    models of all workers may not fit into memory.
     """
-    if files := sorted(run.glob(f"worker-*/{FINAL}")):
-        return files
-    folders = sorted(run.glob("worker-*"))
-    whole = [set(WorkerCheckpoints(folder).numbers()) for folder in folders]
-    common = set.intersection(*whole) if whole else set()
-    if not common:
-        raise ConfigError(
-            f"{run} has no worker-NNN/{FINAL}, and no round whose checkpoint all workers have "
-            f"there; copy their folders to it"
-        )
-    return [complete(folder)[max(common)] / WorkerCheckpoints.file for folder in folders]
+    first = read_vectors(paths[0])
+    differences, small = torch.zeros_like(first[0]), [first[1:]]
+    for path in paths[1:]:
+        own = read_vectors(path)
+        if [v.shape for v in own] != [v.shape for v in first]:
+            raise CheckpointError(f"{path} is of another model than {paths[0]}")
+        differences += own[0] - first[0]
+        small.append(own[1:])
+    buffers, counters = zip(*small, strict=True)
+    parameters = differences.div_(len(paths)).add_(first[0])
+    return parameters, mean_of(buffers), torch.stack(counters).amax(dim=0)
 
 
 def export_averaged(run: Path, job: Job, out: Path) -> Path:
-    """Average the models of a run's workers, and write the result as one model.
+    """Average the newest models of a run's workers, and write the result as one model.
 
-    Before the run has finished, these are the models of the newest round that all have saved.
+    They are all of one round; see `select_models`. A warning names the workers that are left out.
 
     Args:
         run: the folder with each worker's `worker-NNN`, those of other machines copied to it.
-        job: of the run; its task builds the model.
+        job: of the run; its task builds the model, on the CPU.
         out: a folder, new or empty; see `save_model`. `transformers` can load the models of the
             task `causal_lm` from it.
 
@@ -84,19 +88,34 @@ def export_averaged(run: Path, job: Job, out: Path) -> Path:
     `CheckpointError` if a file is damaged or of another model, and `OSError` if `out` cannot be
     written; no incomplete files are left.
     """
-    files = _newest_models(run)
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise ConfigError(f"{out} is not an empty folder; nothing is overwritten")
-    engine = job.build_engine()
-    vectors = [read_vectors(path) for path in files]
-    for path, (parameters, _, _) in zip(files, vectors, strict=True):
-        if parameters.numel() != engine.layout.numel:
-            raise CheckpointError(
-                f"{path} has {parameters.numel()} parameters, and the task's model "
-                f"{engine.layout.numel}"
-            )
-    save_model(out, engine.model, engine.state_dict(*average(vectors)), engine.task)
+    selection = select_models(run)
+    check_is_new(out)
+    write_averaged(list(selection.paths.values()), job.on_host().build_evaluator(), out)
+    if selection.left_out or not selection.is_final:
+        lines = [selection.used_line(), *selection.left_out_lines()]
+        _log.warning("%s has the model of %s", out, "; ".join(lines))
     return out
+
+
+def check_is_new(out: Path) -> None:
+    """Raise `ConfigError` unless `out` is an empty folder, or does not exist."""
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise ConfigError(f"{out} is not an empty folder; nothing is overwritten, so name another")
+
+
+def write_averaged(paths: Sequence[Path], engine: Engine, out: Path) -> None:
+    """Write the average of the workers' vectors in files as the engine's model.
+
+    Raises `CheckpointError` if a file is damaged or of another model, and as `save_model` does.
+    """
+    vectors, buffers = read_average(paths), engine.buffer_layout
+    sizes = [engine.layout.numel, buffers.num_floats, buffers.num_integers]
+    for name, vector, size in zip(VECTORS, vectors, sizes, strict=True):
+        if vector.numel() != size:
+            raise CheckpointError(
+                f"{paths[0]} has {vector.numel()} {name}, and the task's model {size}"
+            )
+    save_model(out, engine.model, engine.state_dict(*vectors), engine.task)
 
 
 def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: object = None) -> None:

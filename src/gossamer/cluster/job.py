@@ -35,6 +35,7 @@ class Job:
         checkpoint_every: rounds between a worker's checkpoints; 0: none.
         about_task: what must be the same of the task on all machines, as JSON.
         tape: each process writes down its course of events, for a replay.
+        recipe: the tables from which an export builds the model, with this machine's paths.
     """
 
     method: Method
@@ -48,6 +49,7 @@ class Job:
     checkpoint_every: int = 1
     about_task: Mapping[str, Any] = field(default_factory=dict)
     tape: bool = True
+    recipe: Mapping[str, Any] = field(default_factory=dict, compare=False)
 
     result = FINAL  # what the trained model is called in a worker's folder
     starts_differ = False  # all build the same model from the run's seed

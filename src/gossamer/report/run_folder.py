@@ -307,8 +307,14 @@ class RunFolder:
 
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name
-        if not path.is_file():
-            self.summary()  # says so where the run has not finished
+        if not self.is_finished or not path.is_file():  # a resumed run still has its older files
+            try:
+                self.summary()
+            except ConfigError as error:
+                if self.has_begun:
+                    export = gossamer_command("export", self.path)
+                    error.add_note(f"{export} writes the model of its newest checkpoint")
+                raise
             raise ConfigError(
                 f'the run in {str(self.path)!r} has no {name}: with numerics = "none" nothing was '
                 f"trained"

@@ -1,0 +1,333 @@
+"""Exports the model of a run from its folder alone, on the CPU, without the training data."""
+
+from __future__ import annotations
+
+import ast
+import filecmp
+import json
+import math
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from gossamer.checkpoint_folders import complete, newest_whole, written_aside
+from gossamer.cluster.export import (
+    Vectors,
+    check_is_new,
+    read_average,
+    save_model,
+    write_averaged,
+)
+from gossamer.cluster.folder_settings import settings_in
+from gossamer.cluster.results import FINAL
+from gossamer.cluster.selection import Selection, read_label, select_models, worker_folders_of
+from gossamer.cluster.tensor_file import read_tensors
+from gossamer.config import build_recipe, find_recipe, read_toml
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.mixing.merge import mean_of
+from gossamer.report.run_folder import RunFolder
+from gossamer.sim.checkpoint import VERSIONS
+from gossamer.training.engine import Engine
+
+PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
+_OF_THE_DATA = ("data", "column", "hub_subset", "hub_split")
+_SHIPPED_DATA_WILL_DO = ("text", "causal_lm")  # their models do not depend on the data
+_OF_THE_TASK = ("workers", "rounds", "batch_size", "sequence_length")  # in [train]
+
+Shapes = Sequence[tuple[str, Sequence[int]]]  # of the tensors in a flat vector, with their names
+
+
+@dataclass(frozen=True)
+class Exported:
+    """What an export is made of.
+
+    Args:
+        note: what its user has to know to load it.
+    """
+
+    selection: Selection
+    note: str | None = None
+
+
+def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
+    """Write the newest model of the run in `folder` to `out`, a new or empty folder.
+
+    Args:
+        recipe: of the run, if its folder does not tell how to build the model.
+
+    Raises `ConfigError` if there is no model or no way to build it, `CheckpointError` if files are
+    damaged, and `OSError` if `out` cannot be written; no incomplete files are left.
+    """
+    if not folder.is_dir():
+        raise ConfigError(f"no folder {str(folder)!r}; give the folder of a run")
+    check_is_new(out)
+    if worker_folders_of(folder):
+        return _export_workers(folder, out, recipe)
+    if not complete(folder):
+        _refuse_runs_in(folder)
+    run = RunFolder(folder)
+    if run.is_finished:
+        return _export_finished(run, out, recipe)
+    return _export_checkpoint(run, out, recipe)
+
+
+def _refuse_runs_in(folder: Path) -> None:
+    """Raise `ConfigError` for a folder of several runs, or of none."""
+    inside = sorted({path.parent for path in folder.glob("*/worker-*") if path.is_dir()})
+    if inside and not RunFolder(folder).has_begun:
+        raise ConfigError(
+            f"{str(folder)!r} is not a run; give one of the runs in it: "
+            f"{', '.join(map(str, inside))}"
+        )
+    RunFolder(folder).settings()
+
+
+# ------------------------------------------------------------------------------ runs of processes
+
+
+def _export_workers(folder: Path, out: Path, recipe: Path | None) -> Exported:
+    workers = worker_folders_of(folder).values()
+    has_models = any((worker / PROGRAM_MODEL).is_dir() for worker in workers)
+    selection = select_models(folder, result=PROGRAM_MODEL if has_models else FINAL)
+    paths = list(selection.paths.values())
+    if has_models and selection.is_final:
+        _refuse_recipe(recipe)
+        _merge_folders(paths, out)
+        return Exported(selection)
+    if about := read_label(paths[0].parent).get("model"):
+        _refuse_recipe(recipe)
+        _write_by_name(read_average(paths), *_shapes_in(about), out)
+        return Exported(selection, _TRAINED_ONLY)
+    own = paths[0].parent if selection.is_final else paths[0].parent.parent
+    run = RunFolder(own.parent)
+    try:
+        engine = _engine_of(run, recipe, own)
+    except ConfigError:
+        is_same = selection.is_final and run.is_finished and run.has_begun and recipe is None
+        if not is_same or run.summary()["rounds"] != selection.rounds:
+            raise
+        _copy_model(run, out)  # which the launcher has made of the same files
+    else:
+        write_averaged(paths, engine, out)
+    return Exported(selection)
+
+
+_TRAINED_ONLY = (
+    "only the program can build this model, so the file has its trained parameters and buffers: "
+    "load them with model.load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
+)
+
+
+def _refuse_recipe(recipe: Path | None) -> None:
+    if recipe is not None:
+        raise ConfigError("--recipe would be ignored: a program has built this model; leave it out")
+
+
+def _shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
+    """Return the trained parameters and the buffers that a checkpoint of `gm.join` lists."""
+    parameters, buffers = [], []
+    for key, value in about.items():
+        name, _, shape = value.rpartition("of shape ")
+        if key.startswith("trained parameter "):
+            parameters.append((ast.literal_eval(name.strip()), json.loads(shape)))
+        elif key.startswith("buffer "):
+            buffers.append((ast.literal_eval(key.removeprefix("buffer ")), json.loads(shape)))
+    return parameters, buffers
+
+
+def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: Path) -> None:
+    """Write flat vectors as named tensors; `buffers` has the float ones first."""
+    state: dict[str, Tensor] = {}
+    for shapes, flats in ((parameters, vectors[:1]), (buffers, vectors[1:])):
+        left = list(flats)
+        if sum(math.prod(shape) for _, shape in shapes) != sum(map(len, left)):
+            raise ConfigError(
+                "the checkpoints do not tell the names of all tensors, and only the program can "
+                "build the model; let it end the run, with the rounds that are done"
+            )
+        for name, shape in shapes:
+            size = math.prod(shape)
+            if len(left[0]) < size:
+                left.pop(0)
+            state[name], left[0] = left[0][:size].view(tuple(shape)), left[0][size:]
+    save_model(out, nn.Module(), state)
+
+
+def _merge_folders(folders: Sequence[Path], out: Path) -> None:
+    """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
+    first = folders[0]
+    with written_aside(out) as aside:
+        shutil.copytree(first, aside, dirs_exist_ok=True)
+        for file in sorted(path for path in first.rglob("*") if path.is_file()):
+            copies = [folder / file.relative_to(first) for folder in folders]
+            if file.suffix not in (".safetensors", ".bin", ".pt", ".pth"):
+                continue
+            if all(c.is_file() and filecmp.cmp(file, c, shallow=False) for c in copies[1:]):
+                continue
+            if file.suffix != ".safetensors":
+                raise ConfigError(
+                    f"{file} differs between the workers, and only safetensors are averaged; start "
+                    f"the programs again with a new --store, and they end with one average"
+                )
+            save_file(_mean_of_files(copies), aside / file.relative_to(first), {"format": "pt"})
+
+
+def _mean_of_files(files: Sequence[Path]) -> dict[str, Tensor]:
+    """Return the mean of float tensors, and the maximum of the others, by name."""
+    states = [dict(read_tensors(file)) for file in files]
+    forms = [{name: (t.shape, t.dtype.is_floating_point) for name, t in s.items()} for s in states]
+    mean = {}
+    for file, form in zip(files, forms, strict=True):
+        if form != forms[0]:
+            raise CheckpointError(f"{file} is of another model than {files[0]}")
+    for name, first in states[0].items():
+        values = [state[name] for state in states]
+        if first.is_floating_point() or first.is_complex():
+            wide = torch.complex64 if first.is_complex() else torch.float64
+            flat = mean_of([value.to(wide).flatten() for value in values])
+            mean[name] = flat.view(first.shape).to(first.dtype)
+        else:
+            mean[name] = torch.stack(values).amax(dim=0)
+    return mean
+
+
+# --------------------------------------------------------------------------------- simulated runs
+
+
+def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
+    """Export the average that the run has written at its end."""
+    summary, state = run.summary(), run.averaged_model()
+    try:
+        engine = None if run.exported.is_dir() and recipe is None else _engine_of(run, recipe)
+    except ConfigError:
+        if recipe is not None:
+            raise
+        engine = None
+    if engine is None:
+        _copy_model(run, out)
+    else:  # which knows the tied weights, to write each of them once
+        save_model(out, engine.model, state, engine.task)
+    left_out: dict[int, str] = {}
+    workers = set(range(summary["workers"]))
+    for event in run.events():
+        if event["kind"] == "lost" and event["worker"] in workers:
+            left_out[event["worker"]] = f"it was lost: {event['reason']}"
+        elif event["kind"] in ("joined", "resumed") and "worker" in event:
+            workers.add(event["worker"])
+            left_out.pop(event["worker"], None)
+    paths = dict.fromkeys(sorted(workers - left_out.keys()), run.path / "model.safetensors")
+    return Exported(Selection(summary["rounds"], True, paths, left_out))
+
+
+def _copy_model(run: RunFolder, out: Path) -> None:
+    with written_aside(out) as aside:
+        if run.exported.is_dir():
+            shutil.copytree(run.exported, aside, dirs_exist_ok=True)
+        else:
+            shutil.copy(run.path / "model.safetensors", aside)
+
+
+def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
+    """Export the newest checkpoint of a simulation: of a run, or in a folder of checkpoints."""
+    checkpoint = newest_whole(run.checkpoints if run.has_begun else run.path, VERSIONS)
+    if checkpoint is None:
+        raise ConfigError(
+            f"the run in {str(run.path)!r} has not finished, and has no checkpoint: it holds no "
+            f"model yet"
+        )
+    document = read_label(checkpoint)
+    if "header" not in document:
+        raise ConfigError(f"{str(run.path)!r} has a worker's checkpoints; name it worker-NNN again")
+    selection = _select_simulated(checkpoint, document)
+    paths = list(selection.paths.values())
+    if recipe is not None or (run.has_begun and run.settings()["task.name"] != "program"):
+        write_averaged(paths, _engine_of(run, recipe), out)
+        return Exported(selection)
+    shapes = [(name, shape) for name, shape, _ in document["header"]["layout"]]
+    _write_by_name(read_average(paths), shapes, (), out)
+    return Exported(selection, _TRAINED_ONLY)
+
+
+def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selection:
+    """Return the workers of a simulator's checkpoint that take part, and are furthest on."""
+    places = document.get("places", document.get("workers", {}))  # the latter: of schema 1
+    files = {
+        int(file.stem.removeprefix("worker-")): file
+        for file in sorted(checkpoint.glob("worker-*.safetensors"))
+    }
+    done = {
+        worker: saved["state"]["rounds_completed"]
+        for worker in files
+        if (saved := places.get(str(worker))) and saved["state"] and not saved.get("absence")
+    }
+    finished = document["begun"].get("finished", ())
+    done |= dict.fromkeys(finished, document["header"]["train"]["rounds"])
+    newest = max(done.values())
+    left_out = {
+        worker: f"its model is of round {done[worker]}" if worker in done else "it was lost"
+        for worker in files
+        if done.get(worker) != newest
+    }
+    paths = {worker: file for worker, file in files.items() if worker not in left_out}
+    return Selection(newest, False, paths, left_out)
+
+
+# -------------------------------------------------------------------------------------- the model
+
+
+def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) -> Engine:
+    """Return the run's model on the CPU. Raises `ConfigError` if it cannot be built here.
+
+    Args:
+        worker: the folder of one of its workers, which may tell the settings.
+    """
+    if recipe is not None:
+        file = find_recipe(recipe)
+        return _build(read_toml(file), file.parent)
+    advice = "give the run's recipe with --recipe FILE"
+    told = None if worker is None else settings_in(worker)
+    if told is not None and told.recipe is not None:
+        tables = told.recipe
+    elif run.has_begun:
+        tables = read_toml(run.path / "config.toml")
+    elif told is not None and not _has_digests(told.configuration["task"]):
+        tables = told.configuration
+    else:
+        raise ConfigError(f"{str(run.path)!r} does not tell how to build its model; {advice}")
+    try:
+        return _build(tables, run.path)
+    except ConfigError as error:
+        raise ConfigError(
+            f"cannot build the model here ({error}); {advice}, with this machine's paths"
+        ) from None
+
+
+def _has_digests(task: Mapping[str, Any]) -> bool:
+    """Return whether files that the model needs are named by their content, not by their paths."""
+    return any(str(value).startswith("sha256:") for value in _without_data(task).values())
+
+
+def _without_data(task: Mapping[str, Any]) -> dict[str, Any]:
+    is_needed = task.get("name", "text") not in _SHIPPED_DATA_WILL_DO
+    return {key: value for key, value in task.items() if is_needed or key not in _OF_THE_DATA}
+
+
+def _build(tables: Mapping[str, Any], base: Path) -> Engine:
+    """Build a recipe's model. Its method, device and data may not be on this machine."""
+    train = {key: value for key, value in tables.get("train", {}).items() if key in _OF_THE_TASK}
+    task = {k: v for k, v in _without_data(tables.get("task", {})).items() if v is not None}
+    needed = {
+        "seed": tables.get("seed", 0),
+        "task": task,
+        "train": train | {"device": "cpu"},
+        "method": {"name": "diloco"},
+    }
+    recipe = build_recipe(needed, base=base)
+    built = recipe.task.build(recipe.train)
+    return Engine(built, recipe.train, seed=recipe.seed, total_steps=1, real=True, trains=False)
