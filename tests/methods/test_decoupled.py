@@ -337,5 +337,8 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
     for fragment_s, faults, warnings in ((0.01, Faults(), 0), (0.01, cut, 1), (300, Faults(), 2)):
         heard = Warnings()
         on_slow_links(fragment_s, faults=faults, listener=heard)
-        assert len(heard.said) == warnings
-        assert not warnings or "nothing of worker 1 was merged" in heard.said[-1]
+        said = [line for line in heard.said if "without a merge from" not in line]
+        assert len(said) == warnings
+        assert not warnings or "nothing of worker 1 was merged" in said[-1]
+        # Only where no learner is merged at all is the result spoilt.
+        assert len(heard.said) - len(said) == (2 if fragment_s == 300 else 0)

@@ -1,4 +1,4 @@
-"""A syncer that has lost its disk, or has an old copy of it, goes on from a learner's values."""
+"""Syncers that lose their disks go on from a learner's values; those that stay away spoil a run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, LeaveAt
+from gossamer.sim.faults import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import TinyMLP
@@ -113,3 +113,45 @@ def test_the_tokens_of_learners_that_have_left_still_count() -> None:
     lost, _ = run(forgetful(DecoupledDiLoCo, disk="lost")(inner_steps=4), **given)
     # What was trained while the syncer was away and restoring may be trained once more.
     assert 0 <= lost.summary["samples"] - kept.summary["samples"] <= 6 * TinyMLP().units_per_batch
+
+
+def spoilt(method: Method, faults: Faults, *, deadline: str) -> list[str]:
+    """Return the causes for which workers call their results spoilt."""
+    heard = Warnings()
+    simulate(
+        method=method,
+        task=TinyMLP(),
+        workers=WORKERS,
+        rounds=12,
+        network=Network(bandwidth="10Gbit/s", deadline=deadline),
+        timing=Timing(step_time=1.0),
+        faults=faults,
+        numerics="none",
+        listener=heard,
+    )
+    return [warning for warning in heard.said if "without a merge" in warning]
+
+
+@pytest.mark.parametrize(
+    ("method", "syncer"),
+    [
+        (AsyncDiLoCo(inner_steps=4), 0),
+        (DecoupledDiLoCo(inner_steps=4), 0),
+        (DecoupledDiLoCo(inner_steps=4, **SHARDS), 1),
+    ],
+)
+def test_a_run_is_spoilt_if_it_ends_without_merges(method: Method, syncer: int) -> None:
+    place = WORKERS + syncer
+    gone = Faults(crashes=[CrashAt(worker=place, start=CRASH_S)])
+    causes = spoilt(method, gone, deadline="1h")  # also within one deadline
+    assert len(causes) == WORKERS and all(f"syncer {syncer}: it is away" in c for c in causes)
+    cut = Faults(outages=[Outage(worker=place, start=9, duration=1e6)])
+    causes = spoilt(method, cut, deadline="10s")
+    assert causes and all("the link to it is broken" in cause for cause in causes)
+    back = Faults(crashes=[CrashAt(worker=place, start=5, return_after=30)])
+    assert not spoilt(method, back, deadline="10s")
+
+
+def test_a_run_is_sound_while_another_syncer_stands_in() -> None:
+    gone = Faults(crashes=[CrashAt(worker=WORKERS, start=CRASH_S)])
+    assert not spoilt(DecoupledDiLoCo(inner_steps=4, **COPIES), gone, deadline="10s")

@@ -129,6 +129,9 @@ class LetterContext(Context, Mail, Protocol):
     def warn_once(self, topic: str, message: str) -> None:
         """Tell the user of something that the run goes on with; once for each topic."""
 
+    def spoil(self, cause: str) -> None:
+        """Mark this worker's result as spoilt: it is written, and the run ends with this error."""
+
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
         """Tell the user that a letter was invalid; once for each sender."""
 

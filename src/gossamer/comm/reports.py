@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossamer.comm import quorum
 from gossamer.comm.letters import NOTHING, Letter, LetterContext, newest, next_doublings
@@ -14,6 +14,15 @@ from gossamer.comm.traffic import CONTROL
 
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 _ROUNDS_UNMERGED = 3  # a learner that is slower than others misses some merges
+_ROUNDS_WITHOUT_SYNCER = 2  # one passes between two merges in any case
+
+
+class _Merge(NamedTuple):
+    """A learner's steps and time when a merge came, and the time since the one before."""
+
+    steps: int
+    time_s: float
+    took_s: float
 
 
 class StepTimes:
@@ -77,6 +86,52 @@ class Unmerged:
                 f"away, or the link to it is broken or too slow. On slow links use a codec, or "
                 f"more inner steps",
             )
+
+
+class MergeWatch:
+    """Finds out whether a learner has ended with values that a syncer has stopped merging.
+
+    Args:
+        steps_per_round: in the unit of `step`; H, or 1 where whole rounds are counted.
+    """
+
+    def __init__(self, ctx: LetterContext, steps_per_round: int) -> None:
+        self._ctx, self._steps_per_round = ctx, steps_per_round
+        self._steps = 0
+        self._first = _Merge(0, ctx.now(), 0.0)
+        self._last: dict[tuple[int, ...], _Merge] = {}
+
+    def step(self) -> None:
+        """Count a step of the learner."""
+        self._steps += 1
+
+    def merged(self, syncers: tuple[int, ...]) -> None:
+        """Note a new merge from one of these syncers, which stand in for each other."""
+        now_s, before = self._ctx.now(), self._last.get(syncers, self._first)
+        if self._steps > before.steps:  # several that are taken at once say nothing of the pace
+            self._last[syncers] = _Merge(self._steps, now_s, now_s - before.time_s)
+
+    def check(self, syncers: tuple[int, ...]) -> None:
+        """After the last round: spoil the result if merges of these syncers have ceased."""
+        ctx, last = self._ctx, self._last.get(syncers, self._first)
+        rounds, passed_s = (
+            (self._steps - last.steps) // self._steps_per_round,
+            ctx.now() - last.time_s,
+        )
+        if rounds < _ROUNDS_WITHOUT_SYNCER:
+            return
+        if not set(syncers) & set(ctx.present_syncers()):
+            cause = "it is away"
+        # On a slow link all merges may take longer than the deadline.
+        elif rounds > _ROUNDS_UNMERGED and passed_s > max(ctx.deadline, 3 * last.took_s):
+            cause = "the link to it is broken or too slow"
+        else:
+            return
+        ctx.spoil(
+            f"worker {ctx.worker} has trained its last {rounds} rounds ({passed_s:.3g} s) without "
+            f"a merge from syncer {syncers[0] - ctx.num_workers}: {cause}. To merge again, resume "
+            f"the run with its syncers and more rounds"
+        )
 
 
 class Reports:

@@ -113,10 +113,12 @@ class WorkerContext(Outlet, Mail):
         course: records what a method is answered, or replays it; None: neither.
         patience: extends waits for slow peers; None where a tape tells how each wait ended.
         continues: see `gossamer.comm.letters.LetterContext`.
+        failure: why the method has called its result spoilt; None if it has not.
     """
 
     course: Course | None = None
     patience: Patience | None = None
+    failure: str | None = None
 
     def __init__(
         self,
@@ -385,6 +387,10 @@ class WorkerContext(Outlet, Mail):
         if topic not in self._warned_of:
             self._warned_of.add(topic)
             self._warn(message)
+
+    def spoil(self, cause: str) -> None:
+        """See `gossamer.comm.letters.LetterContext`."""
+        self.failure = cause
 
     def blame(self, error: WorkerFaulty) -> None:
         self.progress.blame = Blame(workers=error.workers[:PEERS_SHOWN], reason=str(error))

@@ -117,7 +117,8 @@ class Worker(Participant):
                 f"end"
             )
         exchanges, takes_part = self._ctx.exchanges, self._log.takes_part
-        self.drift = exchanges.failure(self.place, self._ctx.num_rounds, takes_part)
+        unmixed = exchanges.failure(self.place, self._ctx.num_rounds, takes_part)
+        self.drift = self._ctx.failure or unmixed
         self.mixing = exchanges.mixing(takes_part)
         await self._settle()
 

@@ -52,7 +52,8 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
             A lost update is repaired by the fragment's next one, and the learner is left out until
             it has it, so that no token is merged twice. When the syncer dies learners train on; it
             returns with its last checkpoint, made before each broadcast, and tells all of it. One
-            that has lost its checkpoints takes what a learner has last received, with v = 0. Where
+            that has lost its checkpoints takes what a learner has last received, with v = 0. A
+            learner that ends after rounds without any merge spoils the run's result. Where
             syncers divide the learners, the next one does the work of one that is away. A
             learner that diverges sends nothing more. One that returns has a donor's state, and
             counts from zero; what its death cost is recorded (`lost_tokens`), but where nothing is
@@ -73,7 +74,14 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.letters import LOST, Letter, LetterContext, newest, payload_of, with_letters
-from gossamer.comm.reports import Reports, StepTimes, Unmerged, send_report, warn_of_restoring
+from gossamer.comm.reports import (
+    MergeWatch,
+    Reports,
+    StepTimes,
+    Unmerged,
+    send_report,
+    warn_of_restoring,
+)
 from gossamer.comm.shards import (
     LEARNERS_MAX,
     ByFragment,
@@ -302,6 +310,8 @@ class DecoupledDiLoCo(Method):
                     await learner.train(round_.index)
                     host.cancel()
                 learner.unmerged.end_round(round_.index)
+            for syncers in dict.fromkeys(map(learner.syncers_of, learner.fragments)):
+                learner.merges.check(syncers)
             kept = "pending"
         finally:
             ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
@@ -496,9 +506,17 @@ class _Learner:
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
         self.times, self.unmerged = StepTimes(state.step_times), Unmerged(ctx)
+        self.merges = MergeWatch(ctx, method.inner_steps)
         self.shared: SharedRounds | None = None
         if ctx.tokens is not None:
             self.shared = SharedRounds(ctx, ctx.tokens, state.trained, state.told)
+
+    def syncers_of(self, part: Fragment) -> tuple[int, ...]:
+        """Return the syncers that can merge a fragment."""
+        syncers = self.ctx.syncers
+        if self.method.syncers_divide == "learners":
+            return syncers
+        return (syncers[part.index % len(syncers)],)
 
     async def train(self, round_index: int) -> None:
         """Do a round's steps: H, or until all learners have done their part of the run's tokens."""
@@ -515,6 +533,7 @@ class _Learner:
         began_s = ctx.now()
         report = await ctx.train(1)
         self.times.add(ctx.now() - began_s)
+        self.merges.step()
         state.step += 1
         state.steps += 1
         state.tokens += report.num_samples
@@ -580,6 +599,7 @@ class _Learner:
             ctx.encoding.settle(str(p), is_merged=merged > 0)
             if merged:
                 self.unmerged.merged()
+            self.merges.merged(self.syncers_of(part))
             state.versions[p] = version
             state.steps[p] = state.tokens[p] = 0
 

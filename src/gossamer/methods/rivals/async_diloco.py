@@ -49,7 +49,8 @@ Fails       a worker that has no answer within the deadline trains on; its next 
             dies, it returns with its last checkpoint, made before each answer. A worker that
             returns asks for the server's model first. One that diverges sends nothing more.
             A server that has lost its checkpoints takes a worker's anchor, with v = A = 0. An outer
-            gradient whose answer was lost before that may then count twice.
+            gradient whose answer was lost before that may then count twice. A worker that ends
+            after rounds without an answer spoils the run's result.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ from gossamer.comm.letters import (
     with_letters,
 )
 from gossamer.comm.news import Row, steps_by_speed
-from gossamer.comm.reports import warn_of_restoring
+from gossamer.comm.reports import MergeWatch, warn_of_restoring
 from gossamer.comm.shown import check_finite
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -171,6 +172,7 @@ class AsyncDiLoCo(Method):
             ctx.post(server, "hello", NOTHING, step=state.asked, traffic=CONTROL)
             await self._receive(ctx, state)
         state.owner = ctx.worker
+        merges = MergeWatch(ctx, 1)
         async for _ in ctx.rounds(state):
             steps, began_s = state.steps or self.inner_steps, ctx.now()
             report = await ctx.train(steps)
@@ -184,10 +186,13 @@ class AsyncDiLoCo(Method):
             note = (state.taken, state.version, state.samples, step_ns)
             payload = ctx.encoding.posted("delta", delta)
             ctx.post(server, "delta", payload, step=state.asked, note=note)
-            await self._receive(ctx, state)
+            merges.step()
+            if await self._receive(ctx, state):
+                merges.merged(ctx.syncers)
+        merges.check(ctx.syncers)
 
-    async def _receive(self, ctx: LetterContext, state: AsyncWorkerState) -> None:
-        """Wait for the server's answer; without one, go on from where I am.
+    async def _receive(self, ctx: LetterContext, state: AsyncWorkerState) -> bool:
+        """Wait for the server's answer, and return whether it came; training goes on without it.
 
         The link may need longer than the deadline for the model, and the next letter replaces this
         one: so each time that a server which is there does not answer, the next wait is longer.
@@ -203,7 +208,7 @@ class AsyncDiLoCo(Method):
                 ctx.record("unanswered", 1.0)
                 if is_there:
                     state.doublings = next_doublings(state.doublings, None, ctx.deadline)
-                return
+                return False
             seen = await ctx.mail(seen, left_s)
             answer = newest(ctx, server, "model", numbers=4, like=parameters)
             if (lost := newest(ctx, server, "restore", numbers=0)) is not None:
@@ -215,6 +220,7 @@ class AsyncDiLoCo(Method):
         state.samples = 0
         state.anchor.copy_(answer.payload)
         parameters.copy_(answer.payload)
+        return True
 
     def init_syncer(self, replica: Replica, num_workers: int) -> AsyncServerState:
         start = replica.parameters
