@@ -540,6 +540,11 @@ def test_the_view_says_who_waits_for_whom() -> None:
     )
 
 
+def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
+    text = rendered(status(retries=1, failed_exchanges=7), {})
+    assert "worker 0: 1 repeated average, 7 failed exchanges" in text
+
+
 def test_a_round_as_a_line() -> None:
     event = {"round": 2, "train_loss": None, "workers": 3, "utilization": 0.5,
              "bytes_sent_total": 1e6, "time_s": 60.0}  # fmt: skip
@@ -598,7 +603,7 @@ def test_the_averaged_model_is_exported(tmp_path: Path, task: TinyMLP, file: str
 SAME = (
     *("parameters_sha256", "train_loss", "eval_loss", "eval_perplexity", "js_distance"),
     *("consensus_l2", "tokens", "bytes_sent", "bytes_sent_total", "bytes_by_kind"),
-    *("failed_transfers", "retries", "seed", "workers", "rounds", "parameters"),
+    *("failed_transfers", "retries", "failed_exchanges", "seed", "workers", "rounds", "parameters"),
 )
 
 

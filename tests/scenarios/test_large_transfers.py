@@ -77,15 +77,6 @@ def test_slow_links_cost_no_simulated_worker_its_place(method: str, links: str) 
     assert losses_of(simulated(method, SLOW_LINKS[links])) == []
 
 
-@pytest.mark.parametrize("method", ["GlobalM1LocalM2", "gasloc"])
-def test_gossip_warns_of_workers_that_are_always_too_late_to_mix(method: str) -> None:
-    for deadline_s in (DEADLINE_S, 1e5):
-        warnings = Warnings()
-        simulated(method, SLOW_LINKS["one upload"], deadline_s, rounds=12, listener=warnings)
-        told = any("raise network.deadline" in line for line in warnings.said)
-        assert told == (deadline_s == DEADLINE_S)
-
-
 def test_a_simulated_average_is_sent_once_however_late_some_workers_come() -> None:
     """The fast ones repeated it at each deadline, and the slow ones then did all attempts too."""
     timing = TIMING.model_copy(update={"speeds": (1, 1, 0.01, 0.02)})

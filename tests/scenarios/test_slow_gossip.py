@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
+from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
@@ -16,6 +19,7 @@ from gossamer.sim.faults import (
     CrashAt,
     Faults,
     Hang,
+    LeaveAt,
     Outage,
     StuckTraining,
 )
@@ -23,6 +27,7 @@ from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import Quadratic
 from harnesses.listeners import Warnings
+from stops import assert_same, stopped_again_and_again
 
 DEADLINE_S, ROUND_S, FOR_EVER = 8.0, 4.0, 1e6
 METHODS: dict[str, dict[str, Any]] = {
@@ -183,3 +188,31 @@ def test_a_run_whose_other_workers_have_died_has_not_drifted() -> None:
     result = simulated("gasloc", workers=2, rounds=10, faults=faults, listener=warnings)
     assert result.summary["failed_exchanges"] >= 3
     assert not any("drifted" in line for line in warnings.said)
+
+
+def test_a_stop_does_not_make_a_worker_that_is_behind_catch_up_alone() -> None:
+    """Worker 2 is slow and cut off from the others, so they are many rounds ahead when all stop."""
+    ends: dict[int, int] = {}
+
+    class Ends(Warnings):
+        def on_event(self, kind: str, fields: dict[str, Any]) -> None:
+            if kind == "activity":
+                ends[fields["worker"]] = fields["round"]
+
+    faults = Faults(
+        broken_paths=[
+            BrokenPath(source=other, destination=2, both_ways=True, start=0, duration=FOR_EVER)
+            for other in (0, 1)
+        ],
+        leaves=[LeaveAt(worker=worker, start=80) for worker in range(3)],
+    )
+    timing = Timing(step_time=1, speeds=(1, 1, 0.15))
+    with pytest.raises(RunFailed, match="ended in order"):
+        simulated("gasloc", workers=3, rounds=50, timing=timing, faults=faults, listener=Ends())
+    assert ends[0] == ends[1] >= 10 and ends[2] <= 4  # a round of it takes 30 s
+
+
+def test_a_run_with_a_slow_worker_is_resumed_bit_for_bit(tmp_path: Path) -> None:
+    """The slow worker passes each saved boundary long after the others have begun to wait."""
+    run = partial(simulated, "LocalM1M2", **SLOW["steps"])
+    assert_same(run(), stopped_again_and_again(run, tmp_path))

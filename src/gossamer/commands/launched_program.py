@@ -15,6 +15,7 @@ from gossamer.checkpoint_folders import FolderLock, complete
 from gossamer.cluster.export import worker_folder
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import Program, SiteProgram
+from gossamer.cluster.results import read_summary
 from gossamer.commands.launching import STORE, clear, first_round
 from gossamer.commands.own_loops import SETTINGS, of_own_loops
 from gossamer.commands.placing import Needs, On, Places, places_of
@@ -259,6 +260,12 @@ class ProgramSession(Session):
             "time_s": self._time_s(),
         }
 
+    def _counts(self, status: Status, name: str) -> Iterable[int]:
+        """Yield a count of each worker; from its summary if it has one, as reports lag."""
+        for row in status.workers:
+            written = read_summary(worker_folder(self._plan.folder, row.worker))
+            yield max(getattr(row, name), written.get(name, 0))
+
     def _give_up(self) -> None:
         """Do nothing: the workers' checkpoints are there."""
 
@@ -278,7 +285,10 @@ class ProgramSession(Session):
             "workers": status.num_workers,
             "rounds": figures.pop("round"),
             **{key: value for key, value in figures.items() if key != "workers"},
+            "retries": max(self._counts(status, "retries")),
+            "failed_exchanges": sum(self._counts(status, "failed_exchanges")),
             "lost": self._losses,
+            "failure": status.failure or None,
             "status": status.model_dump(mode="json"),
         }
         write_atomically(self._plan.folder / "summary.json", to_json(summary, indent=2) + "\n")

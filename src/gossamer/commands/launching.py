@@ -69,6 +69,7 @@ class RecipeSession(Session):
         super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
         self._book = Book(recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers)
+        self._spoilt: set[int] = set()  # workers whose own summary has a failure
         self._measurer = Measurer(plan, view.say)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
@@ -113,6 +114,8 @@ class RecipeSession(Session):
             completed = fields["rounds_completed"]
             loss = fields["train_loss"]
             self._finished.add(worker)
+            if fields.get("failure"):
+                self._spoilt.add(worker)
             self._book.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
             self._tell_rounds()
             return
@@ -158,7 +161,10 @@ class RecipeSession(Session):
         await asyncio.gather(*self._measuring)
         if not self._finished:
             raise RunFailed("no worker has finished; each one's log.txt says why")
-        vectors = self._measurer.finals(sorted(self._finished))
+        sound = self._finished - self._spoilt or self._finished
+        for worker in sorted(self._finished - sound):
+            self._view.say(f"the model of worker {worker} is left out of the average")
+        vectors = self._measurer.finals(sorted(sound))
         measured = await self._measurer.of(vectors)
         engine = self._measurer.engine
         book = self._book.summary()
@@ -180,6 +186,7 @@ class RecipeSession(Session):
             **measured,
             **book,
             "lost": self._losses,
+            "failure": self._coordinator.status().failure or None,
             "seed": plan.recipe.seed,
             "trace_hash": None,  # time is real: no two runs have the same trace
             "parameters_sha256": sha256_of(rows),

@@ -120,7 +120,16 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             format_bytes(row["bytes_sent"]),
             state or _note(row),
         )
+    if failures := [line for row in workers.values() if (line := _failures(row))]:
+        table.caption, table.caption_justify = Text("\n".join(failures), "yellow"), "left"
     return table
+
+
+def _failures(row: Mapping[str, Any]) -> str:
+    """Return a worker's repeated averages and failed exchanges as a line; empty if it has none."""
+    counts = {"repeated average": row["retries"], "failed exchange": row["failed_exchanges"]}
+    parts = [f"{count} {name}{'s' * (count > 1)}" for name, count in counts.items() if count]
+    return f"worker {row['worker']}: {', '.join(parts)}" if parts else ""
 
 
 def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | str]:

@@ -20,7 +20,9 @@ _RISE = 0.05  # of a loss that is no chance
 
 def row_of(run: RunFolder) -> dict[str, Any]:
     """Return the run's summary with `failure`: how it has failed, or None."""
-    return {**run.summary(), "failure": failure(run.events("round"), run.events("measure"))}
+    summary = run.summary()
+    spoilt = summary.get("failure")
+    return {**summary, "failure": spoilt or failure(run.events("round"), run.events("measure"))}
 
 
 def check_learned(row: Row) -> None:

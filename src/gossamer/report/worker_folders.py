@@ -26,7 +26,7 @@ def worker_row(folder: Path) -> dict[str, Any]:
     return {
         **{key: start[key] for key in ("method", "worker", "workers", "seed", "world")},
         "label": f"worker {start['worker']}, {start['method']}",
-        "failure": None,
+        "failure": run.summary().get("failure") if run.is_finished else None,
         "rounds_done": last.get("round", 0),
         "last_train_loss": last.get("train_loss"),
         "utilization": last.get("utilization"),
