@@ -200,8 +200,10 @@ def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, wor
 def test_a_process_that_mixes_without_a_faulty_peer_says_so_once(cluster: Start) -> None:
     run = cluster(**{**RUN, "method": "LocalM1M2", "workers": 2, "rounds": 4, "deadline_s": 60.0})
     run.start_all(lasting_fault=(1, "one value too many", 1))
-    assert run.workers[0].wait("end")["summary"]["records"]["invalid_messages"]["count"] > 1
-    (warning,) = run.workers[0].find("warning")
+    assert "has not mixed with any other since round 0" in run.workers[0].wait("error")["message"]
+    assert run.workers[0].find("boundary")[-1]["records"]["invalid_messages"]["count"] > 1
+    warning, failed = run.workers[0].find("warning")
+    assert "has failed in round 1: torch.float32 of shape" in failed["message"]
     assert "a message of worker 1 is left out: torch.float32 of shape" in warning["message"]
 
 

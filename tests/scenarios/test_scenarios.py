@@ -412,7 +412,7 @@ def test_a_method_that_goes_around_a_broken_link_says_so_once() -> None:
         measure=Measure(every=0), faults=Faults(broken_paths=[path]), listener=heard,
     )  # fmt: skip
     assert not result.summary["lost"]
-    assert sorted(line.partition(":")[0] for line in heard.said) == [
+    assert sorted(line.partition(":")[0] for line in heard.said if "reach" in line) == [
         "worker 0 cannot reach worker 1",
         "worker 1 cannot reach worker 0",
     ]

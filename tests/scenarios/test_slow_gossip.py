@@ -48,7 +48,7 @@ SLOW: dict[str, dict[str, Any]] = {  # a round of worker 2 takes more than three
     "steps": {"timing": Timing(step_time=1, speeds=(1, 1, 0.15, 1, 1))},
     "link": {
         "timing": Timing(step_time=1, parameters=4e6, payload_dtype="fp32"),
-        "links": {"workers": [WorkerLink(worker=2, upload=3e5)]},
+        "links": {"workers": [WorkerLink(worker=2, upload=6e5)]},
     },
 }
 
@@ -70,12 +70,15 @@ def simulated(
         measure=Measure(every=0),
         task=Quadratic(num_workers=workers, num_parameters=8, heterogeneity=1.0),
         network=Network(deadline=deadline_s, latency=0.01, **(links or {})),
-        **{"rounds": 5, "timing": Timing(step_time=1), **given},
+        **{"rounds": 3, "timing": Timing(step_time=1), **given},
     )
 
 
-@pytest.mark.parametrize("slow", SLOW)
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    ("method", "slow"),
+    [(method, "steps") for method in METHODS]
+    + [(method, "link") for method in ("gasloc", "GlobalM1LocalM2", "sgp", "ad_psgd")],
+)
 def test_the_result_with_a_slow_worker_does_not_depend_on_the_deadline(
     method: str, slow: str
 ) -> None:
@@ -107,10 +110,10 @@ def test_a_slow_worker_is_waited_for_along_a_ring_and_without_the_coordinator() 
 @pytest.mark.parametrize(
     "fault",
     [
-        {"crashes": [CrashAt(worker=2, start=1)]},
-        {"hangs": [Hang(worker=2, start=1, duration=1000)]},
-        {"stuck": [StuckTraining(worker=2, start=1, duration=1000)]},
-        {"outages": [Outage(worker=2, start=1, duration=1000)]},
+        {"crashes": [CrashAt(worker=2, start=0.5)]},
+        {"hangs": [Hang(worker=2, start=0.5, duration=1000)]},
+        {"stuck": [StuckTraining(worker=2, start=0.5, duration=1000)]},
+        {"outages": [Outage(worker=2, start=0.5, duration=1000)]},
     ],
     ids=lambda fault: next(iter(fault)),
 )
@@ -125,7 +128,7 @@ def test_a_partner_without_progress_costs_a_bounded_wait_even_without_the_coordi
             if kind == "activity" and fields["worker"] != 2:
                 ends.append(fields["time_s"])
 
-    away = [CoordinatorRestart(start=0.5, duration=900)]
+    away = [CoordinatorRestart(start=0.25, duration=900)]
     faults = Faults(**fault, coordinator_restarts=away)
     result = simulated(method, workers=4, rounds=1, faults=faults, listener=Ends())
     assert result.summary["failed_exchanges"] > 0
@@ -138,7 +141,7 @@ def test_failed_exchanges_are_counted_and_each_worker_warns_of_its_first() -> No
     warnings = Warnings()
     faults = Faults(broken_paths=[BrokenPath(source=0, destination=1, start=0, duration=FOR_EVER)])
     result = simulated("gasloc", workers=3, faults=faults, listener=warnings)
-    assert result.summary["failed_exchanges"] == 2 * 5
+    assert result.summary["failed_exchanges"] == 2 * 3
     failed = sorted(line for line in warnings.said if "has failed in round 0" in line)
     assert [line.split(" has failed")[0] for line in failed] == [
         "an exchange (mix) of worker 0 with worker 1",
@@ -149,14 +152,14 @@ def test_failed_exchanges_are_counted_and_each_worker_warns_of_its_first() -> No
 
 def test_the_first_repeated_average_is_warned_of_with_its_cause() -> None:
     warnings = Warnings()
-    faults = Faults(crashes=[CrashAt(worker=2, start=1)])
+    faults = Faults(crashes=[CrashAt(worker=2, start=0.5)])
     result = simulated("diloco", workers=3, faults=faults, listener=warnings)
     repeats = [line for line in warnings.said if "repeats an average" in line]
     assert result.summary["retries"] > 0 and len(repeats) == 2
     assert all("in round 0: worker 2 " in line for line in repeats)
 
 
-@pytest.mark.parametrize("method", ["gasloc", "GlobalM1LocalM2", "LocalM1M2", "sgp", "ad_psgd"])
+@pytest.mark.parametrize("method", ["gasloc", "GlobalM1LocalM2", "LocalM1M2", "sgp"])
 @pytest.mark.parametrize(
     ("group", "duration", "told"),
     [

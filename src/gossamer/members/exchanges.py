@@ -37,9 +37,11 @@ class Exchanges:
         self._failed[kind, peer] = [*earlier, round_index][-UNMIXED_ROUNDS:]
         self._causes[kind] = cause
 
-    def has_failed_in(self, round_index: int) -> bool:
-        """Return whether the newest exchange with some peer was in this round, and has failed."""
-        return any(rounds[-1] == round_index for rounds in self._failed.values())
+    @property
+    def is_failing(self) -> bool:
+        """Return whether an exchange has failed in the newest round that had any."""
+        newest = max(self._held.values(), default=0)
+        return any(rounds[-1] >= newest for rounds in self._failed.values())
 
     def failure(self, worker: int, num_rounds: int, takes_part: TakesPart) -> str | None:
         """Return why this worker's last model has drifted alone; None if it has not.

@@ -151,7 +151,7 @@ class Worker(Participant):
         is_left_behind = (
             self.place in view.leaving
             and view.running_workers() == (self.place,)
-            and self._ctx.exchanges.has_failed_in(index - 1)
+            and self._ctx.exchanges.is_failing
         )
         is_due = self._saves_and_ends or is_left_behind or is_dismissed(view, self.place, index)
         return is_due and index < self._ctx.num_rounds
