@@ -24,7 +24,8 @@ from gossamer.errors import RunFailed, TooLate
 from gossamer.methods import Method, build_method
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:(going on with run|the coordinator holds run|the run is over|the final average)"
+    "ignore:(going on with run|the coordinator holds run|the run is over|the final average)",
+    "ignore:worker . repeats an average",
 )
 
 State = dict[str, Tensor]
@@ -95,7 +96,6 @@ def check_is_mean(folder: Path, states: Sequence[State], rounds: int = 2) -> Non
     [
         build_method("GlobalM1", {"inner_steps": 2, "codec": "int8"}),
         build_method("eager_diloco", {"inner_steps": 2}),
-        STREAMING,
     ],
     ids=lambda method: method.name,
 )
@@ -127,18 +127,18 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
 ) -> None:
     died: list[int] = []
 
-    async def dying(ctx: Context, round_: Round) -> tuple[int, ...]:
+    async def dying(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
         if ctx.worker == 2 and not died:
             died.append(ctx.worker)
             send = ctx.send
 
             def send_until_means(dst: int, tag: Any, *more: Any) -> Any:
-                if tag.phase:
+                if (tag.step, tag.phase) == (1, 1):
                     raise RunFailed("its machine is gone")
                 return send(dst, tag, *more)
 
             monkeypatch.setattr(ctx, "send", send_until_means)
-        return await average_replicas(ctx, round_)
+        return await average_replicas(ctx, round_, has_drifted)
 
     monkeypatch.setattr(worker_module, "average_replicas", dying)
     *others, lost = run_all(tmp_path, STREAMING)
@@ -149,6 +149,18 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
     check_is_mean(tmp_path, [done.result() for done in others])
     assert isinstance(back.exception(), TooLate)
     assert not (tmp_path / "worker-002/model").exists()
+
+
+def test_a_worker_that_has_drifted_gets_the_mean_of_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def drifted(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
+        return await average_replicas(ctx, round_, ctx.worker == 2)
+
+    monkeypatch.setattr(worker_module, "average_replicas", drifted)
+    states = [done.result() for done in run_all(tmp_path, STREAMING)]
+    check_is_mean(tmp_path, states[:2])
+    assert torch.equal(flat(states[2]), flat(states[0]))
 
 
 def test_a_stop_in_the_last_rounds_leaves_the_average_to_be_made(tmp_path: Path) -> None:

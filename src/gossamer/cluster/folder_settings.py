@@ -31,7 +31,7 @@ def settings_in(folder: Path) -> FolderSettings | None:
     """Return the newest settings in a process's journal, or else on its tape; None without both."""
     for event in reversed(list(_lines_with(folder / METRICS, b'"settings"'))):
         if event.get("kind") == "start":
-            return FolderSettings(event["settings"], event.get("recipe"))
+            return FolderSettings(event["settings"], event.get("recipe") or None)
     for line in _lines_with(folder / TAPE, b'{"process"'):  # the first will do: a tape is long
         return FolderSettings(line["process"]["configuration"])
     return None

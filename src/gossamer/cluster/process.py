@@ -21,10 +21,11 @@ from gossamer.cluster.checkpoint import Checkpoints
 from gossamer.cluster.connections import ProcessLink, connections_of
 from gossamer.cluster.control import Client, OtherRun
 from gossamer.cluster.copier import Copier
+from gossamer.cluster.folder_settings import restart_warning
 from gossamer.cluster.job import Job
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.own_work import OwnWork
-from gossamer.cluster.results import set_results_aside
+from gossamer.cluster.results import read_summary, set_results_aside
 from gossamer.cluster.tape import TAPE, Tape
 from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.transport import GrpcTransport
@@ -72,6 +73,7 @@ class Process(Participant):
     run_id: str
     summary: dict[str, Any] | None = None  # once its results are written
     root: Path | None = None  # its folder, where it writes
+    _runs_home: Path | None = None  # where that is, as its user gave it: with "{run}"
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
     _tape: Tape | None = None  # in that folder
@@ -269,9 +271,11 @@ class Process(Participant):
         done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
         names = ", ".join(f"{peer.role} {peer.worker} (at {peer.address})" for peer in done[:8])
         where = f"{self.job.result} in the folder of {names or 'each worker that has finished'}"
-        own = None if self.root is None else self.root / self.job.result
-        if own is not None and own.exists():
-            where = str(own)
+        if self.root is not None and (self.root / self.job.result).exists():
+            rounds = read_summary(self.root).get("rounds_completed")  # it may be of an earlier end
+            where = (
+                str(self.root / self.job.result) if rounds == self.job.training.rounds else where
+            )
         return TooLate(
             f"the run has ended, and this {self.role} came too late to take part: it holds no "
             f"result. The trained model is {where}"
@@ -308,7 +312,7 @@ class Process(Participant):
     def _settle_at(self, home: Home, name: str, *, stem: str) -> Path:
         """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
         own = home.below(name, run_id=self.run_id)
-        self.root, self._tape = own.folder, None
+        self.root, self._runs_home, self._tape = own.folder, home.folder, None
         self._copies = None if own.url is None else UrlCopy(own, stem=stem, warn=self._warn)
         return own.folder
 
@@ -362,6 +366,12 @@ class Process(Participant):
         self._entered = entry = await super()._entry()
         if self._checkpoints is not None and entry.start != "over":
             await self._aside("taking its folder over", self._checkpoints.take_over)
+        if self._runs_home is not None and entry.start == "seed":
+            option = "--out {}" if isinstance(self.job, Job) else 'folder="{}"'
+            search = partial(restart_warning, option=option)
+            known = self._runs_home, self.run_id, self.job.configuration
+            if warning := await self._aside("looking for earlier checkpoints", search, *known):
+                self._warn(warning)
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:

@@ -147,6 +147,7 @@ class WorkerProcess(Process, Worker):
             "run_id": self.run_id,
             "world": "cluster",
             "settings": self.job.configuration,
+            "recipe": dict(self.job.recipe) if isinstance(self.job, Job) else None,
         }
 
     def _hear(self, kind: str, fields: dict[str, Any]) -> None:
@@ -257,8 +258,9 @@ class WorkerProcess(Process, Worker):
             raise self._out_of_sync
         self._check_none_finished()
         ctx.end_method()
+        last, has_drifted = ctx.planned_round(ctx.num_rounds), bool(self.drift)
         try:
-            workers = await average_replicas(ctx, ctx.planned_round(ctx.num_rounds))
+            workers = await average_replicas(ctx, last, has_drifted)
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
@@ -282,9 +284,8 @@ class WorkerProcess(Process, Worker):
         return path if is_same_run and is_same_round and path.is_file() else None
 
     def _load_average(self, path: Path) -> None:
-        for place, values in zip(
-            places_of(self._replica, {}).values(), read_vectors(path), strict=True
-        ):
+        places = places_of(self._replica, {}).values()
+        for place, values in zip(places, read_vectors(path), strict=True):
             place.copy_(values)
 
     def _new_context(self) -> WorkerContext:

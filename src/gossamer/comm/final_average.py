@@ -7,27 +7,52 @@ import torch
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
+from gossamer.errors import RunFailed
 
 KIND = "final"
 
 
-async def average_replicas(ctx: Context, round_: Round) -> tuple[int, ...]:
+async def average_replicas(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
     """Give all members the mean of their parameters and float buffers, and their largest counters.
 
     All that return hold the same bits. An average that loses a member is repeated without it.
 
-    Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`.
+    Args:
+        has_drifted: this worker has stopped mixing. Its parameters count only if all have.
+
+    Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,
+    and `RunFailed` if only workers that have drifted are left.
     """
     replica = ctx.replica
-    round_ = await all_reduce_until_complete(ctx, round_, KIND, replica.parameters)
-    workers = round_.members.workers
-    await synchronise_buffers(ctx, round_, workers)
+    round_, workers = await _average_parameters(ctx, round_, has_drifted)
+    await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if replica.buffers.numel():
-        round_ = await all_reduce_until_complete(ctx, round_, KIND, replica.buffers, step=1)
+        round_ = await all_reduce_until_complete(ctx, round_, KIND, replica.buffers, step=2)
     if replica.counters.numel():
         own = replica.counters.double()
         mean = own.clone()
-        await all_reduce_until_complete(ctx, round_, KIND, mean, step=2)
+        await all_reduce_until_complete(ctx, round_, KIND, mean, step=3)
         replica.counters.copy_(torch.where(mean == own, replica.counters, mean.round().long()))
     return workers
+
+
+async def _average_parameters(
+    ctx: Context, round_: Round, has_drifted: bool
+) -> tuple[Round, tuple[int, ...]]:
+    """Return the round with the members that are left, and the workers that are in the mean."""
+    parameters = ctx.replica.parameters
+    flags = parameters.new_zeros(ctx.num_workers)
+    flags[ctx.worker] = not has_drifted
+    round_ = await all_reduce_until_complete(ctx, round_, KIND, flags)
+    sound = [w for w in round_.members.workers if flags[w] > 0] or round_.members.workers
+    if ctx.worker not in sound:
+        await ctx.compute(parameters.zero_)
+    round_ = await all_reduce_until_complete(ctx, round_, KIND, parameters, step=1)
+    members = round_.members.workers
+    workers = tuple(worker for worker in members if worker in sound)
+    if not workers:
+        raise RunFailed("the workers that had kept mixing were lost in the final average")
+    if workers != members:
+        await ctx.compute(parameters.mul_, len(members) / len(workers))
+    return round_, workers
