@@ -176,6 +176,20 @@ def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster:
     assert "from the values of worker 0" in syncer.wait("warning", count=2)["message"]
 
 
+def test_a_run_whose_syncer_stays_away_writes_its_result_and_fails(cluster: Start) -> None:
+    run = cluster(**{**LOOSE, "workers": 1, "rounds": 6, "saves": True})
+    run.start_all({0: [("training", 1)]})
+    learner = run.workers[0]
+    learner.wait("held")
+    run.syncers[0].kill()
+    learner.wait("lost", worker=1)
+    learner.go()
+    error = learner.wait("error")
+    assert error["type"] == "RunFailed" and "merge from syncer 0: it is away" in error["message"]
+    assert (run.folder / "worker-000" / "final.safetensors").is_file()
+    assert "it is away" in run.coordinator.wait("end")["status"]["failure"]
+
+
 def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_killed(
     cluster: Start,
 ) -> None:
