@@ -13,7 +13,7 @@ Blocks of another size are written "int4:256".
 """
 
 from gossamer.codec.base import Codec
-from gossamer.codec.payloads import PLAIN, check_codec, encoded, is_sparse
+from gossamer.codec.payloads import PLAIN, check_codec, decoded, encoded, is_sparse
 from gossamer.codec.registry import CODECS, codec_of
 
 __all__ = [
@@ -22,6 +22,7 @@ __all__ = [
     "Codec",
     "check_codec",
     "codec_of",
+    "decoded",
     "encoded",
     "is_sparse",
 ]

@@ -25,3 +25,12 @@ def is_sparse(name: str) -> bool:
 def encoded(values: Tensor, name: str) -> Tensor:
     """The payload of `values`; `values` themselves where there is no codec."""
     return values if name == PLAIN else codec_of(name).encode(values)
+
+
+def decoded(payload: Tensor, name: str, *, numel: int, like: Tensor) -> Tensor:
+    """Return the `numel` values of a payload, in the dtype and on the device of `like`."""
+    if name == PLAIN:
+        return payload
+    values = like.new_empty(numel)
+    codec_of(name).decode(payload, values)
+    return values

@@ -71,7 +71,8 @@ class MethodState:
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
-    residual: Tensor | None = field(default=None, metadata={"own": True})
+    # By a factory, so that a subclass's own field of this name inherits no default.
+    residual: Tensor | None = field(default_factory=lambda: None, metadata={"own": True})
 
     def note_rounded(self) -> None:
         """Note that the tensors have come from a donor with fewer bits than that one holds."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, ClassVar, TypeVar
 
 from pydantic import Field, model_validator
@@ -159,7 +160,7 @@ class Method(Settings):
             return None
         return replica.parameters.new_zeros(parts * replica.parameters.numel())
 
-    @property
+    @cached_property  # unlike a property, it gives way to a subclass's setting of this name
     def overlaps(self) -> bool:
         """Return whether part of the communication is hidden behind training. Nothing uses it."""
         return names.overlaps(self)
