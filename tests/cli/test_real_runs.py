@@ -108,6 +108,7 @@ def test_a_stop_without_numerics_saves_nothing_and_says_so(
 
 def test_divergence_is_a_typed_failure_with_its_seed(gossamer: Gossamer, folder: Path) -> None:
     settings = ["train.learning_rate=1e30", "train.optimizer=sgd", "train.clip_norm=0"]
+    settings.append("train.device=cpu")  # "auto" would first say which one it took
     options = [part for setting in settings for part in ("--set", setting)]
     outcome = gossamer("train", "recipe.toml", *options, "--set", "train.rounds=6", "--out", "o")
     assert outcome.code == 3, outcome.err

@@ -320,7 +320,8 @@ def _check_room(recipe: Recipe, job: Job) -> None:
 
     with torch.device("meta"):
         layout = ParameterLayout.of(job.task.build())
-    check_room(recipe, layout, num_devices=max(1, torch.cuda.device_count()))
+    takes_turns = recipe.train.device in ("auto", "cuda")  # with "cuda:1" all share that one
+    check_room(recipe, layout, num_devices=max(1, torch.cuda.device_count() if takes_turns else 1))
 
 
 def _check_local(recipe: Recipe) -> None:

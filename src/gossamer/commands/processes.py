@@ -279,6 +279,7 @@ def worker(
     _check_index(loaded, index)
     from gossamer.cluster.worker import WorkerProcess
     from gossamer.deployment import job_of
+    from gossamer.training.devices import auto_note
 
     index, link = connection_of(
         loaded, "worker", index, join=join, certs=certs, listen=listen, advertise=advertise,
@@ -288,6 +289,8 @@ def worker(
         job_of(loaded), link, folder=out, worker=index, events=teller(tied=tied),
         digests=False, journal=not tied,
     )  # fmt: skip
+    if (note := auto_note(loaded.train.device)) is not None:
+        teller(tied=tied)("device", {"message": note})
     run_process(process, link.coordinator, tied=tied, json=json)
 
 
@@ -364,15 +367,8 @@ def _check_writable(folder: Path) -> None:
 
 def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -> None:
     """Run a process to its end, and report the result to the launcher or the user."""
-    from gossamer.training.devices import auto_note
-
     if not tied:
         print_note(f"joining the run of the coordinator at {coordinator}")
-    if process.role == "worker" and (note := auto_note(process.job.training.device)) is not None:
-        if tied:
-            tell_launcher("device", {"message": note})
-        else:
-            print_note(f"training on {note}")
     try:
         summary = asyncio.run(take_part(process, tied=tied))
     except TooLate as error:

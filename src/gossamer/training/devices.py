@@ -91,7 +91,7 @@ def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
             if hasattr(module, "set_device"):
                 module.set_device(device)
         if default.type != "cpu":
-            torch.set_default_device(default)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
+            torch.set_default_device(default)
 
     return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=begin)
 
