@@ -7,6 +7,7 @@ import math
 
 from torch import Tensor
 
+from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import exchange
 from gossamer.comm.shown import Shown
@@ -56,6 +57,7 @@ class Meetings:
         topology: who may meet; a fixed graph.
         rate: meetings of a worker per step, on average.
         num_steps: of the round.
+        coding: see `Shown`.
     """
 
     def __init__(
@@ -67,8 +69,9 @@ class Meetings:
         topology: Topology,
         rate: float,
         num_steps: int,
+        coding: Coding | None = None,
     ) -> None:
-        self._ctx, self._round, self._kind = ctx, round_, kind
+        self._ctx, self._round, self._kind, self._coding = ctx, round_, kind, coding
         members = round_.members.workers
         meetings = meetings_of_round(
             topology.edges(ctx.seed, round_.index, members),
@@ -98,7 +101,7 @@ class Meetings:
 
         Raises `NonFiniteError` where `values` are not finite; nothing was sent.
         """
-        mine = await self._ctx.compute(Shown, self._ctx, self._kind, values)
+        mine = await self._ctx.compute(Shown, self._ctx, self._kind, values, coding=self._coding)
         partner = meeting.partner_of(self._ctx.worker)
         if partner not in self._present:
             self._ctx.record("skipped_meetings", 1.0)

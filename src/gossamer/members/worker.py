@@ -18,6 +18,7 @@ from gossamer.members.donor import Donor, join_tag
 from gossamer.members.messages import Entry, Role, View
 from gossamer.members.participant import Participant, Stopped
 from gossamer.methods.base import Method
+from gossamer.migrations.states import split_residual
 from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator
@@ -108,6 +109,7 @@ class Worker(Participant):
         """Run the method to its last round, then wait until all that was sent has arrived."""
         assert self._ctx is not None
         settle(state, self._replica)
+        split_residual(self._method, state, self._replica.layout)
         self._ctx.encoding = self._method.encoding(state)
         await self._run_as_member(self._method.run(self._ctx, state))
         if state.rounds_completed < self._ctx.num_rounds:
