@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 import torch
+from test_coordinator import RECIPE, running
 
+from gossamer.cluster.control import Client
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.comm.tags import Tag
@@ -60,9 +63,11 @@ class ThinLine(CuttableLink):
 
 
 @asynccontextmanager
-async def thin() -> AsyncIterator[tuple[list[GrpcTransport], list[ThinLine]]]:
-    """Two workers that have exchanged a message, and the line to each."""
-    limits = Limits(keepalive=KEEPALIVE_S, header_timeout=KEEPALIVE_S)
+async def thin(
+    keepalive_s: float = KEEPALIVE_S, *, greets: bool = True
+) -> AsyncIterator[tuple[list[GrpcTransport], list[ThinLine]]]:
+    """Two workers, which have exchanged a message if `greets`, and the line to each."""
+    limits = Limits(keepalive=keepalive_s, header_timeout=keepalive_s)
     ends = [
         GrpcTransport(worker, "run", listen="127.0.0.1:0", credentials=None, limits=limits)
         for worker in range(2)
@@ -71,7 +76,7 @@ async def thin() -> AsyncIterator[tuple[list[GrpcTransport], list[ThinLine]]]:
     try:
         for worker, line in enumerate(lines):
             ends[1 - worker].set_peer(worker, await line.open())
-        for worker, end in enumerate(ends):
+        for worker, end in enumerate(ends if greets else ()):
             await end.send(1 - worker, Tag("hello", 0), torch.ones(3)).delivered()
         yield ends, lines
     finally:
@@ -103,13 +108,43 @@ async def test_messages_and_letters_behind_a_long_payload_arrive_on_the_same_con
 
 async def test_a_round_trip_as_long_as_the_keepalive_breaks_nothing() -> None:
     async with thin() as (ends, lines):
-        while not all(end._peer(1 - end.worker).answers() for end in ends):
-            await asyncio.sleep(0.01)
         for line in lines:
             line.delay_s = 0.52 * KEEPALIVE_S
         for step in range(2):
             await ends[0].send(1, TAG._replace(step=step), numbers(10_000)).delivered()
         assert ends[0].counters.retries == 0
+
+
+async def test_a_first_connection_may_take_longer_than_the_keepalive() -> None:
+    """Its handshakes take three round trips."""
+    keepalive_s = 2 * KEEPALIVE_S
+    async with thin(keepalive_s, greets=False) as (ends, lines):
+        for line in lines:
+            line.cut()
+        transfer = ends[0].send(1, TAG, torch.ones(3))
+        waiting = asyncio.create_task(ends[1].recv(0, TAG, PATIENCE_S))
+        await asyncio.sleep(1.25 * keepalive_s)
+        for line in lines:
+            line.restore()
+        await transfer.delivered()
+        assert same_bits(await waiting, torch.ones(3))
+
+
+async def test_the_connection_to_the_coordinator_outlasts_a_deep_queue(tmp_path: Path) -> None:
+    """The line is idle for long enough to be pinged, and answers take most of a keepalive."""
+    keepalive_s = 2 * KEEPALIVE_S
+    configuration = {**RECIPE, "keepalive_s": keepalive_s}
+    async with running(tmp_path, configuration=configuration) as (_, address):
+        line = ThinLine(address)
+        client = Client(await line.open(), keepalive_s=keepalive_s)
+        await client.status()
+        connections, line.delay_s = line.connections, 0.3 * keepalive_s
+        await asyncio.sleep(1.25 * keepalive_s)
+        line.delay_s = 0.0
+        await client.status()
+        assert line.connections == connections
+        await client.close()
+        await line.close()
 
 
 async def test_a_thin_line_that_is_cut_fails_at_both_ends() -> None:

@@ -3,10 +3,12 @@
 A peer is known by its name, `coordinator`, `worker-<i>` or `syncer-<i>`, which is its certificate's
 common name and one of its alternative names. Whoever connects verifies that name rather than an
 address, so a worker may move, and nobody who holds another worker's certificate can pass for it.
+`revocations` says how a name's earlier certificates are told from its present one.
 """
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import logging
 import os
@@ -14,6 +16,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 import grpc
@@ -25,6 +28,8 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gossamer.cluster.addresses import is_loopback, split_address
+from gossamer.cluster.expiry import AUTHORITY, ENDS_SOON
+from gossamer.cluster.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.errors import ConfigError
 from gossamer.files import write_atomically
 from gossamer.shell import gossamer_command
@@ -33,7 +38,7 @@ from gossamer.text_files import read_text
 COORDINATOR = "coordinator"
 VALID_FOR = timedelta(days=365)
 _CLOCK_SKEW = timedelta(hours=1)
-_ENDS_SOON = timedelta(days=30)
+_REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)")
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _log = logging.getLogger(__name__)
 
@@ -119,14 +124,10 @@ def issue(
     except OSError as error:
         raise ConfigError(f"cannot make the folder {folder}: {error.strerror}") from None
     written: list[Path] = []
+    editions: dict[str, int] = {}
     if extend:
-        authority = _load_certificate(folder / "ca.pem")
-        key = _load_key(folder / "ca-key.pem")
-        if authority.public_key() != key.public_key():
-            raise ConfigError(
-                f"{folder / 'ca-key.pem'} is not the key of {folder / 'ca.pem'}: what it signs "
-                f"would be refused; take both from one place"
-            )
+        authority, key = _load_authority(folder)
+        editions = read_editions(folder, _authority_id(authority))
         there = [name for name in ("ca", *names) if f"{name}.pem" in present]
         written += _renew([folder / f"{name}.pem" for name in there], authority, key)
         names = [name for name in names if name not in there]
@@ -136,9 +137,78 @@ def issue(
         written += _write(folder, "ca", authority, key)
     for name in names:
         own_key = ec.generate_private_key(ec.SECP256R1())
-        certificate = _certificate(name, own_key, authority, key, alternatives)
+        edition = editions.get(name, 0)
+        certificate = _certificate(name, own_key, authority, key, alternatives, edition=edition)
         written += _write(folder, name, certificate, own_key)
     return written
+
+
+def check_revocable(names: Sequence[str]) -> None:
+    """Raise `ConfigError` for a name that is not a worker's or a syncer's."""
+    for name in names:
+        if name in (COORDINATOR, "ca"):
+            raise ConfigError(
+                f"{name} cannot be revoked, as all processes rely on it; stop the run, make new "
+                f"certificates in an empty folder, and start all processes again with those"
+            )
+        if not _REVOCABLE.fullmatch(name):
+            raise ConfigError(f"--revoke takes a name such as worker-3 or syncer-0, got {name!r}")
+
+
+def revoke(folder: Path, names: Sequence[str], hosts: Sequence[str] = ()) -> list[Path]:
+    """Revoke all certificates that these names have had, and write a new one for each.
+
+    Args:
+        folder: that has `ca-key.pem`; the revoked certificates need not be there.
+        hosts: as in `issue`; by default those of the certificate that is replaced.
+
+    Returns the files written, the list of revocations first. Raises `ConfigError`.
+    """
+    check_revocable(names)
+    given = [_alternative(host) for host in hosts]
+    if not (folder / "ca-key.pem").is_file():
+        raise ConfigError(f"{folder} has no ca-key.pem; revoke where the certificates were made")
+    authority, key = _load_authority(folder)
+    editions = read_editions(folder, _authority_id(authority))
+    replacements = {}
+    for name in dict.fromkeys(names):
+        path, alternatives = folder / f"{name}.pem", given
+        # By the clock, so that the edition is new even if the list was lost.
+        edition = max(int(datetime.now(UTC).timestamp()), editions.get(name, 0) + 1)
+        if path.exists():
+            old = _load_certificate(path)
+            edition = max(edition, _edition(old) + 1)
+            own = [x509.DNSName(name), x509.DNSName(host_name(name, _edition(old)))]
+            alternatives = given or [other for other in _alternatives(old) if other not in own]
+        editions[name] = edition
+        own_key = ec.generate_private_key(ec.SECP256R1())
+        certificate = _certificate(name, own_key, authority, key, alternatives, edition=edition)
+        replacements[name] = certificate, own_key
+    written = [write_editions(folder, _authority_id(authority), editions)]
+    for name, (certificate, own_key) in replacements.items():
+        (folder / f"{name}.pem").unlink(missing_ok=True)
+        (folder / f"{name}-key.pem").unlink(missing_ok=True)
+        written += _write(folder, name, certificate, own_key)
+    return written
+
+
+def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    authority = _load_certificate(folder / "ca.pem")
+    key = _load_key(folder / "ca-key.pem")
+    if authority.public_key() != key.public_key():
+        raise ConfigError(
+            f"{folder / 'ca-key.pem'} is not the key of {folder / 'ca.pem'}: what it signs "
+            f"would be refused; take both from one place"
+        )
+    return authority, key
+
+
+def _authority_id(authority: x509.Certificate) -> str:
+    """Return a digest of the authority's key, which a renewal keeps."""
+    key = authority.public_key().public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    return hashlib.sha256(key).hexdigest()
 
 
 def _how_to_issue(folder: Path) -> str:
@@ -241,11 +311,14 @@ def _certificate(
     authority: x509.Certificate,
     authority_key: ec.EllipticCurvePrivateKey,
     alternatives: Sequence[x509.GeneralName],
+    *,
+    edition: int,
 ) -> x509.Certificate:
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     own_key = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    names = x509.SubjectAlternativeName([x509.DNSName(name), *alternatives])
+    hosts = dict.fromkeys([name, host_name(name, edition)])
+    names = x509.SubjectAlternativeName([*map(x509.DNSName, hosts), *alternatives])
     return (
         _builder(_name(name), authority.subject, key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -276,7 +349,7 @@ def _renew(
 
 
 def _ends_soon(certificate: x509.Certificate, now: datetime) -> bool:
-    return certificate.not_valid_after_utc - now < _ENDS_SOON
+    return certificate.not_valid_after_utc - now < ENDS_SOON
 
 
 def _write(
@@ -319,12 +392,14 @@ class Credentials:
         name: `coordinator`, `worker-<i>` or `syncer-<i>`.
         ca: the authority's certificate, PEM.
         certificate, key: this process's own, PEM.
+        folder: that they were read from.
     """
 
     name: str
     ca: bytes
     certificate: bytes
     key: bytes = field(repr=False)
+    folder: Path | None = field(default=None, compare=False)
 
     @classmethod
     def load(cls, folder: Path | str, name: str, *, now: datetime | None = None) -> Credentials:
@@ -357,7 +432,17 @@ class Credentials:
         if key_path.stat().st_mode & 0o077:
             _log.warning("%s can be read by others; `chmod 600` it", key_path)
         pem = serialization.Encoding.PEM
-        return cls(name, authority.public_bytes(pem), own.public_bytes(pem), _encoded(key))
+        return cls(name, authority.public_bytes(pem), own.public_bytes(pem), _encoded(key), folder)
+
+    @property
+    def authority(self) -> str:
+        """Return the identity of the authority."""
+        return _authority_id(x509.load_pem_x509_certificate(self.ca))
+
+    @cached_property
+    def ends(self) -> dict[str, datetime]:
+        """Return when the authority's certificate and this one expire, by whose they are."""
+        return {AUTHORITY: identity_of(self.ca).end, self.name: identity_of(self.certificate).end}
 
     def for_server(self) -> grpc.ServerCredentials:
         """Return credentials to listen with; peers need a certificate of the same authority."""
@@ -368,6 +453,33 @@ class Credentials:
     def for_channel(self) -> grpc.ChannelCredentials:
         """Return credentials to connect with."""
         return grpc.ssl_channel_credentials(self.ca, self.key, self.certificate)
+
+
+@dataclass(frozen=True)
+class Identity:
+    """The name, the edition (see `revocations`) and the time of expiry in a certificate."""
+
+    name: str
+    edition: int
+    end: datetime
+
+
+@lru_cache(maxsize=4096)  # asked for each message
+def identity_of(pem: bytes) -> Identity:
+    """Return the identity in a certificate that was verified."""
+    certificate = x509.load_pem_x509_certificate(pem)
+    end = certificate.not_valid_after_utc
+    return Identity(common_name(certificate), _edition(certificate), end)
+
+
+def _alternatives(certificate: x509.Certificate) -> list[x509.GeneralName]:
+    values = (extension.value for extension in certificate.extensions)
+    return [name for v in values if isinstance(v, x509.SubjectAlternativeName) for name in v]
+
+
+def _edition(certificate: x509.Certificate) -> int:
+    hosts = [name.value for name in _alternatives(certificate) if isinstance(name, x509.DNSName)]
+    return max((edition_in(host, common_name(certificate)) for host in hosts), default=0)
 
 
 def common_name(certificate: x509.Certificate) -> str:

@@ -12,11 +12,12 @@ import grpc
 from grpc import aio
 
 from gossamer.cluster.addresses import join_address
-from gossamer.cluster.certs import Credentials, protected_address
+from gossamer.cluster.certs import Credentials, Identity, identity_of, protected_address
 from gossamer.errors import ConfigError
 
 Options = list[tuple[str, Any]]
 
+CONNECT_KEEPALIVES = 2  # that connecting may take: three round trips, perhaps in a full queue
 STALL_KEEPALIVES = 4  # for which a transfer may stand still while its peer answers pings
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
@@ -62,7 +63,7 @@ def open_channel(
     options = [
         *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", _ms(2 * keepalive_s)),  # how long connecting may take
+        ("grpc.min_reconnect_backoff_ms", _ms(CONNECT_KEEPALIVES * keepalive_s)),  # a time-out too
         ("grpc.max_reconnect_backoff_ms", 1000),
         ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
         ("grpc.enable_http_proxy", 0),  # one for the web leads to no other process of a run
@@ -94,7 +95,7 @@ def new_server(
         largest_bytes: of a request.
         connections, calls: the most at a time, of all peers together.
         streams: the most calls at a time on one connection.
-        handshake_s: for peers that connect and send nothing.
+        handshake_s: for peers that connect and send nothing; at least the time for connecting.
 
     Raises `ConfigError` if it cannot listen there.
     """
@@ -105,7 +106,10 @@ def new_server(
         ("grpc.so_reuseport", 0),  # a second process at the same port is a mistake
         ("grpc.max_allowed_incoming_connections", connections),
         ("grpc.max_concurrent_streams", streams),
-        ("grpc.server_handshake_timeout_ms", _ms(handshake_s)),
+        (
+            "grpc.server_handshake_timeout_ms",
+            _ms(max(handshake_s, CONNECT_KEEPALIVES * keepalive_s)),
+        ),
         ("grpc.max_metadata_size", 8192),
         ("grpc.absolute_max_metadata_size", 16384),
     ]
@@ -146,6 +150,12 @@ def common_name_of(context: aio.ServicerContext[Any, Any]) -> str:
     """Return the name in the caller's certificate; empty without one."""
     names = context.auth_context().get("x509_common_name", ())
     return next(iter(names), b"").decode(errors="replace")
+
+
+def caller_of(context: aio.ServicerContext[Any, Any]) -> Identity | None:
+    """Return the identity in the caller's certificate; None without one."""
+    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), None)
+    return None if pem is None else identity_of(pem)
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ import grpc.aio
 from gossamer.cluster.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.connections import call_timeout_s, cancellable, open_channel
 from gossamer.cluster.handshake import tls_fault
+from gossamer.cluster.revocations import REVOKED
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.fingerprint import canonical, fingerprint
 from gossamer.members.messages import (
@@ -243,9 +244,10 @@ class Client:
         """Return the text of a permanent error, if this process takes part in a run.
 
         Training continues if the coordinator was started again with other certificates or by
-        another version. Raises `error` if this process does not take part.
+        another version. Raises `error` if this process does not take part, or is shut out.
         """
-        if self._joined is None or not self._follows.is_set():
+        is_revoked = isinstance(error, JoinRefused) and error.code == REVOKED
+        if self._joined is None or not self._follows.is_set() or is_revoked:
             raise error
         self._note_other_run(str(error))
         return str(error)
@@ -441,7 +443,8 @@ class Client:
         """Return the text of a temporary failure. Raises `ConfigError` for a permanent one."""
         if isinstance(error, _Away):
             return str(error)
-        text = f"{error.code().name.lower()}: {error.details()}"
+        cause = (error.details() or "").rpartition("last error: ")[2]  # without gRPC's preamble
+        text = f"{error.code().name.lower()}: {cause}"
         if error.code() not in _TEMPORARY:
             raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")
         if self.connected or error.code() is not grpc.StatusCode.UNAVAILABLE:

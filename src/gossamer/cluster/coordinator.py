@@ -12,7 +12,7 @@ import logging
 import random
 import uuid
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import grpc
@@ -26,11 +26,13 @@ from gossamer.cluster.admission import (
     read,
     refusal,
 )
-from gossamer.cluster.certs import COORDINATOR, Credentials, protected_address
+from gossamer.cluster.certs import COORDINATOR, Credentials, place_name, place_of, protected_address
 from gossamer.cluster.clock import Clock
-from gossamer.cluster.connections import common_name_of, connections_of, new_server
+from gossamer.cluster.connections import caller_of, common_name_of, connections_of, new_server
 from gossamer.cluster.control import FORGOTTEN, SERVICE
+from gossamer.cluster.gate import Gate
 from gossamer.cluster.reservations import Reservations
+from gossamer.cluster.revocations import REVOKED, newer_editions
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.store import Store, address_file
 from gossamer.errors import CheckpointError, ConfigError
@@ -63,6 +65,7 @@ from gossamer.members.plan import EventRefused, Ping
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_A_LIFE = 1 << 20  # more than a coordinator gives between two starts
+CERTIFICATES_EVERY_S = 1.0  # between two looks at revocations and at dates of expiry
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -96,7 +99,10 @@ class Coordinator:
         self._store = Store(settings.store)
         self._takes_over = False  # another run that workers have, unless this one has begun
         try:
-            self.membership = self._resume()
+            saved = self._store.load()
+            self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
+            self._listed_at_start = self._gate.listed()
+            self.membership = self._resume(saved)
         except (ConfigError, CheckpointError):
             self._store.close()
             raise
@@ -116,9 +122,9 @@ class Coordinator:
         self.ended = asyncio.Event()  # the run is over, or stopped in order
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot go on
 
-    def _resume(self) -> Membership:
+    def _resume(self, saved: dict[str, Any] | None) -> Membership:
         """Return the stored run, or a new one."""
-        saved, now = self._store.load(), self._clock.now()
+        now = self._clock.now()
         if self.settings.begin_again:
             saved = None
         else:
@@ -185,11 +191,14 @@ class Coordinator:
             self._handlers(), self.settings.listen, self._credentials, self._plan.keepalive_s,
             largest_bytes=MAX_MESSAGE_BYTES, connections=most, streams=64, calls=2 * most,
         )  # fmt: skip
+        self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
         await server.start()
         self._server = server
         self._start_task(self._tick())
+        if self._credentials is not None:
+            self._start_task(self._watch_certificates())
         address_file(self.settings.store).write_text(address, encoding="utf-8")
         return address
 
@@ -242,11 +251,12 @@ class Coordinator:
         newest = (membership.revision, membership.log.newest_started, membership.history)
         lazy = self._stored is not None and newest[0] == self._stored[0]
         if newest != self._stored:
-            events = membership.take_events()
+            events = [self._with_expiry(*event) for event in membership.take_events()]
             document = {
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
+                "revoked": self._gate.dump(),
             }
             try:
                 self._store.save(membership.revision, document, events, lazy=lazy)
@@ -258,7 +268,7 @@ class Coordinator:
                 self._tell(kind, fields)
         note = note_of(membership)
         if not lazy or note != self._note:
-            self._view, self._note = encode(view_of(membership)), note
+            self._view, self._note = encode(self._new_view()), note
             for watcher in self._watchers.values():
                 watcher.set()
         stopped = membership.is_stopping and not any(seat.alive for seat in membership.seats)
@@ -268,6 +278,10 @@ class Coordinator:
             self.ended.set()
         for ping in membership.take_pings():
             self._start_task(self._ping(ping))
+
+    def _new_view(self) -> View:
+        editions = tuple(sorted(self._gate.editions.items()))
+        return view_of(self.membership).model_copy(update={"editions": editions})
 
     def _tell(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event."""
@@ -281,6 +295,60 @@ class Coordinator:
         answer = await dial(ping.address, self._plan.keepalive_s)
         self.membership.pinged(ping.worker, ping.incarnation, answer, self._clock.now())
         self._commit()
+
+    # ------------------------------------------------------------------------------- certificates
+
+    async def _watch_certificates(self) -> None:
+        """Apply the revocations in the folder of certificates, and warn of expiry, for ever."""
+        trouble = ""
+        while True:
+            try:
+                self._revoke(await asyncio.to_thread(self._gate.listed))
+                trouble = ""
+            except ConfigError as error:  # perhaps only while it is being copied
+                if str(error) != trouble:
+                    self._tell("warning", {"message": f"{error}; earlier revocations still hold"})
+                trouble = str(error)
+            for message in self._gate.warnings():
+                self._tell("warning", {"message": message})
+            await asyncio.sleep(CERTIFICATES_EVERY_S)
+
+    def _revoke(self, editions: Mapping[str, int]) -> None:
+        """Shut out the certificates before these editions, unless that was done before."""
+        if names := self._gate.revoke(editions):
+            self._remove_holders(names)
+            self.membership.revision += 1  # all processes get the new list
+            self._commit()
+            for name in names:
+                text = f"the earlier certificates of {name} are revoked, and refused from now on"
+                self._tell("warning", {"message": text})
+
+    def _remove_holders(self, names: Iterable[str]) -> None:
+        """Give up the processes that have joined under these names before their revocation."""
+        for name in names:
+            place = place_of(name, self._plan.num_workers, self._plan.num_syncers)
+            if place is not None:
+                self._reservations.end(place)
+                reason = "its certificate was revoked"
+                self.membership.remove(place, REVOKED, reason, self._clock.now())
+
+    def _admit(self, context: Any, *, joins: bool = False) -> None:
+        """Raise `EventRefused` for a caller whose certificate is revoked, or too old to join."""
+        caller = caller_of(context)
+        if caller is None:
+            return
+        self._revoke({caller.name: caller.edition})  # a replacement proves the revocation
+        self._gate.check(caller)
+        if joins:
+            self._gate.check_dates(caller)
+
+    def _with_expiry(self, kind: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Return an event; for a loss by failed connections, with the expiry that explains it."""
+        if kind == "lost" and fields["cause"] in ("link", "silent", "hang", "out_of_sync"):
+            name = place_name(fields["worker"], self._plan.num_workers, self._plan.num_syncers)
+            if cause := self._gate.expiry_of(name):
+                return kind, {**fields, "reason": f"{fields['reason']}; {cause}"}
+        return kind, fields
 
     # ----------------------------------------------------------------------------------- requests
 
@@ -307,6 +375,7 @@ class Coordinator:
 
         async def answer(data: bytes, context: Any) -> bytes:
             try:
+                self._admit(context)
                 reply = await handle(read(data, kind), context)
                 self._commit()
             except EventRefused as error:
@@ -329,6 +398,7 @@ class Coordinator:
         known = {split_address(seat.address)[0] for seat in seats}
         keepalive_s = self._plan.keepalive_s
         warnings = await check_address(request.address, self._host, keepalive_s, known=known)
+        self._admit(context, joins=True)  # it may have been revoked meanwhile
         request = request.model_copy(update={"worker": worker})
         now, run_id = self._clock.now(), request.run_id
         if run_id is not None and self._is_free_for(run_id):
@@ -345,14 +415,17 @@ class Coordinator:
             deadline_s=self._plan.deadline_s,
             report_every_s=self._plan.report_every_s,
             warnings=tuple(warnings),
-            view=view_of(self.membership),
+            view=self._new_view(),
         )
 
     def _certified(self, context: Any, worker: int | None) -> int | None:
         """Return the index that a peer may use: the one in its certificate, where it has one."""
         if self._credentials is None:
             return worker
-        return certified_place(context, worker, self._plan)
+        place = certified_place(context, worker, self._plan)
+        if (caller := caller_of(context)) is not None:
+            self._gate.note(caller)
+        return place
 
     async def _restore(self, request: RestoreRequest, context: Any) -> Accepted:
         """Take over the run of a worker, if this coordinator has lost it."""
@@ -364,6 +437,8 @@ class Coordinator:
             came = self.membership.seats if is_here else ()
             rebuilt = stored.rebuild(self._plan, view, came=came, now_s=self._clock.now())
             self._take_over(rebuilt, known=view.revision)
+            self._gate.revoke(dict(view.editions))
+            self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
             self._tell("restored", {"run_id": request.run_id, "worker": request.worker})
         return Accepted(revision=self.membership.revision)
 
@@ -387,7 +462,7 @@ class Coordinator:
         self._certified(context, request.worker)
         self.membership.reassign(request, self._clock.now())
         self._commit()
-        return view_of(self.membership)
+        return self._new_view()
 
     async def _leave(self, request: LeaveRequest, context: Any) -> Accepted:
         self._certified(context, request.worker)
@@ -416,6 +491,7 @@ class Coordinator:
     async def _watch(self, data: bytes, context: Any) -> None:
         """Send each new view, for as long as the worker is there."""
         try:
+            self._admit(context)
             request = read(data, WatchRequest)
             self._certified(context, request.worker)
             trains = request.round_started >= 0
@@ -433,6 +509,7 @@ class Coordinator:
         try:
             while self._watchers.get(request.worker) is news and not self._closing:
                 news.clear()
+                self._admit(context)
                 self.membership.living(request)
                 await context.write(self._view)
                 await news.wait()

@@ -14,12 +14,15 @@ from pathlib import Path
 
 from gossamer.cluster.addresses import split_address
 from gossamer.cluster.certs import COORDINATOR, Credentials
+from gossamer.cluster.expiry import expired
 
 
 async def tls_fault(
     address: str, credentials: Credentials | None, timeout_s: float, peer: str = COORDINATOR
 ) -> str | None:
     """Return the fault of this connection's certificates, None where none is known."""
+    if credentials is not None and (cause := expired(credentials.ends)):
+        return cause
     try:
         if await _greeted(address, credentials, timeout_s, peer):
             return _wants_tls(address) if credentials is None else None
@@ -27,7 +30,9 @@ async def tls_fault(
         if await _greeted(address, credentials, timeout_s, peer):
             return None
     except ssl.SSLCertVerificationError as error:
-        return f"the certificate at {address} is not trusted: {error.verify_message}"
+        renew = "; renew it with `gossamer certs --extend`, and restart its process"
+        advice = renew if "expired" in error.verify_message else ""
+        return f"the certificate at {address} is not trusted: {error.verify_message}{advice}"
     except ssl.SSLError as error:
         reason = (error.reason or str(error)).lower().replace("_", " ")
         if credentials is None:  # asked for ours, so it speaks TLS

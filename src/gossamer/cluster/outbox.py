@@ -228,7 +228,7 @@ class Sending:
                     if broken.permanent:
                         raise LinkFailed(
                             f"worker {self._route.worker} is not whom our certificates expect, or "
-                            f"does not trust ours: {trouble}"
+                            f"does not trust ours: {self._route.own_expiry() or trouble}"
                         ) from None
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _BACKOFF_MAX_S)
@@ -252,7 +252,7 @@ class Sending:
     def _failure(self, trouble: str) -> str:
         return (
             f"nothing moved from worker {self.header.sender} to worker {self._route.worker} for "
-            f"{self._sender.keepalive_s:g} s: {trouble}"
+            f"{self._sender.keepalive_s:g} s: {self._route.own_expiry() or trouble}"
         )
 
     async def _attempt(self) -> Reply:

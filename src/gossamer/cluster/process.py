@@ -21,6 +21,7 @@ from gossamer.cluster.checkpoint import Checkpoints
 from gossamer.cluster.connections import ProcessLink, connections_of
 from gossamer.cluster.control import Client, OtherRun
 from gossamer.cluster.copier import Copier
+from gossamer.cluster.expiry import ExpiryNotes
 from gossamer.cluster.folder_settings import restart_warning
 from gossamer.cluster.job import Job
 from gossamer.cluster.limits import Limits
@@ -36,7 +37,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Entry, Standing, Status
+from gossamer.members.messages import Entry, Standing, Status, View
 from gossamer.members.overview import Notes
 from gossamer.members.participant import Participant
 from gossamer.members.peers import Peers
@@ -195,6 +196,7 @@ class Process(Participant):
             asyncio.create_task(self._watch(), name="watch"),
             asyncio.create_task(self._report(), name="report"),
             asyncio.create_task(self._mind_reach(), name="reach"),
+            asyncio.create_task(self._warn_of_expiry(), name="expiry"),
             asyncio.create_task(self._copier.watch(), name="copies"),
             asyncio.create_task(self._mind_own_work(), name="own work"),
         ]
@@ -342,6 +344,10 @@ class Process(Participant):
 
     # ---------------------------------------------------------------------------- coordinator
 
+    def apply(self, view: View) -> None:
+        self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
+        super().apply(view)
+
     async def _join(self) -> None:
         offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
         reply = await self._client.join(
@@ -470,6 +476,14 @@ class Process(Participant):
                     f"{work.reason}; check its disk and its device. The calls that its threads "
                     f"are in were printed to stderr"
                 )
+
+    async def _warn_of_expiry(self) -> None:
+        """Warn when this process's certificate or the authority's comes near its end, for ever."""
+        notes, credentials = ExpiryNotes(), self._link.credentials
+        while True:
+            for message in notes.due({} if credentials is None else credentials.ends):
+                self._warn(message)
+            await asyncio.sleep(self._report_every_s)
 
     async def _aside(self, what: str, work: Callable[..., R], *args: Any) -> R:
         """Do work of unknown length in the thread; the others wait for as long as it advances."""

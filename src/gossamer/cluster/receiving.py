@@ -16,13 +16,14 @@ from grpc import aio
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.cluster.connections import common_name_of
+from gossamer.cluster.connections import caller_of, common_name_of
 from gossamer.cluster.copier import Copier, Copy
 from gossamer.cluster.inbox import Inbox, IncomingMessage, refusal_of
 from gossamer.cluster.letters import LetterInbox
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.outbox import RPC_ERRORS, TAKEN, WAITS, WITHDRAWN, Counters, error_of
 from gossamer.cluster.pacing import Line, Meter, Watchdog
+from gossamer.cluster.revocations import why_revoked
 from gossamer.cluster.route import Route
 from gossamer.cluster.wire import (
     CHUNK_BYTES_MAX,
@@ -184,6 +185,9 @@ class Receiver:
         name = common_name_of(context)
         if self.secure and name != self.name_of(header.sender):
             raise Refused(Reason.IDENTITY, f"{name!r} sent as worker {header.sender}")
+        caller = caller_of(context)
+        if caller is not None and caller.edition < self.route_to(header.sender).edition:
+            raise Refused(Reason.IDENTITY, why_revoked(name))
         if header.receiver != self.worker or header.sender == self.worker:
             raise Refused(
                 Reason.IDENTITY,

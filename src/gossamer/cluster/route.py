@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
 
 import grpc
 from grpc import aio
 
 from gossamer.cluster.certs import Credentials
-from gossamer.cluster.connections import STALL_KEEPALIVES, open_channel
+from gossamer.cluster.connections import CONNECT_KEEPALIVES, STALL_KEEPALIVES, open_channel
+from gossamer.cluster.expiry import expired
 from gossamer.cluster.limits import Limits
 from gossamer.cluster.pacing import Meter
+from gossamer.cluster.revocations import host_name
 from gossamer.cluster.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_LIFE
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
@@ -23,6 +26,7 @@ class Route:
 
     Attributes:
         address: the peer's; None: not known yet.
+        edition: of the peer's certificate; those before it are revoked.
         life: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
         turn: held by the message whose payload is being written, so that one comes after the other.
@@ -36,10 +40,12 @@ class Route:
         self.worker, self._name = worker, name
         self._credentials, self._limits = credentials, limits
         self.address: str | None = None
+        self.edition = 0
         self.life = NO_LIFE
         self.eager_bytes = EAGER_BYTES_MAX
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
+        self._connects_until = 0.0  # the control connection, for the first time
         self.sent = Meter()
         self.received = Meter()
         self._channels: dict[bool, aio.Channel] = {}
@@ -49,9 +55,12 @@ class Route:
         if self.address is None:
             return None
         if control not in self._channels:
+            if control:
+                connect_s = CONNECT_KEEPALIVES * self._limits.keepalive
+                self._connects_until = asyncio.get_running_loop().time() + connect_s
             self._channels[control] = open_channel(
-                self.address, self._name, self._credentials, self._limits.keepalive,
-                largest_bytes=FRAME_BYTES_MAX, carries_payload=not control,
+                self.address, host_name(self._name, self.edition), self._credentials,
+                self._limits.keepalive, largest_bytes=FRAME_BYTES_MAX, carries_payload=not control,
             )  # fmt: skip
         return self._channels[control]
 
@@ -60,11 +69,17 @@ class Route:
         return self.address is None or self.answers() or self.is_moving()
 
     def answers(self) -> bool:
-        """Return whether the peer answers pings on the control connection; ask for a connection."""
+        """Return whether the peer answers pings on the control connection; ask for a connection.
+
+        Until the first attempt to connect has ended, it is assumed to.
+        """
         channel = self.channel(True)
         if channel is None:
             return False
-        return channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+        state = channel.get_state(try_to_connect=True)
+        if asyncio.get_running_loop().time() < self._connects_until:
+            return state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        return state is grpc.ChannelConnectivity.READY
 
     def is_moving(self) -> bool:
         """Return whether payload has moved to or from the peer within the keepalive."""
@@ -84,8 +99,16 @@ class Route:
     def _moved_at(self) -> float:
         return max(self.sent.moved_at, self.received.moved_at)
 
-    async def close(self) -> None:
-        """End the connections, and what is on them."""
+    def own_expiry(self) -> str | None:
+        """Return the expiry that keeps this process from connecting; None if there is none."""
+        return None if self._credentials is None else expired(self._credentials.ends)
+
+    def close(self) -> Coroutine[None, None, None]:
+        """Use the connections no more from now on; the result ends them, and what is on them."""
         channels, self._channels = list(self._channels.values()), {}
-        for channel in channels:
-            await channel.close()
+        return _close(channels)
+
+
+async def _close(channels: list[aio.Channel]) -> None:
+    for channel in channels:
+        await channel.close()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -30,6 +30,7 @@ from gossamer.cluster.limits import Limits
 from gossamer.cluster.outbox import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
 from gossamer.cluster.pacing import Line
 from gossamer.cluster.receiving import Receiver
+from gossamer.cluster.revocations import newer_editions
 from gossamer.cluster.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.wire import ID_BYTES, NO_LIFE, Header
 from gossamer.comm.context import Outgoing
@@ -94,6 +95,7 @@ class GrpcTransport(Transport, Mail):
         self.letters = LetterOutbox(self._start_letter)
         self._delay_s, self._up, self._down = delay_s, Line(rate), Line(rate)
         self._peers: dict[int, Route] = {}
+        self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
         self._sender = Sender(
@@ -195,6 +197,15 @@ class GrpcTransport(Transport, Mail):
             peer.address = address
             self._spawn(peer.close())
 
+    def revoke(self, editions: Mapping[str, int]) -> None:
+        """Exchange nothing more with certificates before these editions; see `revocations`."""
+        self._editions |= newer_editions(editions, self._editions)
+        for worker, peer in self._peers.items():
+            edition = self._editions.get(self._name_of(worker), 0)
+            if edition > peer.edition:
+                peer.edition = edition
+                self._spawn(peer.close())
+
     # --------------------------------------------------------------------------- for the method
 
     def dispatch(self, message: Outgoing) -> Sending:
@@ -290,6 +301,7 @@ class GrpcTransport(Transport, Mail):
         if worker not in self._peers:
             name = self._name_of(worker)
             self._peers[worker] = Route(worker, name, self._credentials, self._limits)
+            self._peers[worker].edition = self._editions.get(name, 0)
         return self._peers[worker]
 
     def _forget(self, sending: Sending) -> None:

@@ -8,13 +8,17 @@ from typing import Annotated
 import typer
 
 from gossamer.commands.options import JsonOption, print_json, print_note
+from gossamer.errors import ConfigError
 from gossamer.shell import needs_extra
 
 
 def certs(
     *,
     out: Annotated[Path, typer.Option("--out", metavar="DIR", help="Folder for the certificates.")],
-    workers: Annotated[int, typer.Option("--workers", metavar="N", help="Number of workers.")],
+    workers: Annotated[
+        int | None,
+        typer.Option("--workers", metavar="N", help="Number of workers."),
+    ] = None,
     syncers: Annotated[
         int,
         typer.Option("--syncers", metavar="N", help="Number of syncers, if the method needs them."),
@@ -35,6 +39,16 @@ def certs(
             "within a month.",
         ),
     ] = False,
+    revoke: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--revoke",
+            metavar="NAME",
+            help="Revoke the certificate of a lost site, such as worker-3, also in a running run, "
+            "and write a new one of that name. Repeatable. Needs no --workers; with it, implies "
+            "--extend.",
+        ),
+    ] = None,
     json: JsonOption = False,
 ) -> None:
     """Make certificates for the coordinator, the workers and the syncers of a run.
@@ -48,14 +62,40 @@ def certs(
         gossamer certs --out certs --workers 8
 
         gossamer certs --out certs --workers 12 --extend
+
+        gossamer certs --out certs --revoke worker-3
     """
     with needs_extra("cluster", "making certificates"):
-        from gossamer.cluster.certs import issue
+        from gossamer.cluster import certs as authority
 
-    files = issue(out, workers, host or [], extend=extend, num_syncers=syncers)
+    names, hosts = list(dict.fromkeys(revoke or [])), host or []
+    if workers is None and (extend or not names):
+        raise ConfigError("--workers is missing; give the number of workers, such as --workers 8")
+    authority.check_revocable(names)
+    unknown = [name for name in names if not (out / f"{name}.pem").exists()]
+    files = authority.revoke(out, names, hosts) if names else []
+    if workers is not None:
+        extend = extend or bool(names)
+        files += authority.issue(out, workers, hosts, extend=extend, num_syncers=syncers)
+    if names:
+        _tell_next_steps(files[0], names, unknown)
     if json:
         print_json({"folder": str(out), "files": [file.name for file in files]})
         return
     for file in files:
         typer.echo(str(file))
     print_note(f"{len(files)} files written; ca-key.pem stays with you")
+
+
+def _tell_next_steps(listing: Path, names: list[str], unknown: list[str]) -> None:
+    """Say what makes a revocation take effect; `unknown`: names that had no certificate here."""
+    for name in unknown:
+        print_note(f"{listing.parent} had no {name}.pem; check that {name} is the lost site")
+    print_note(
+        f"revoked: all earlier certificates of {', '.join(names)}. A coordinator whose --certs is "
+        f"{listing.parent} shuts them out within seconds. If it uses another folder or machine, "
+        f"copy {listing} beside its ca.pem now. Nothing has to be restarted; the coordinator's "
+        f"log and `gossamer status` confirm it"
+    )
+    for name in names:
+        print_note(f"the site that replaces {name} needs ca.pem, {name}.pem and {name}-key.pem")

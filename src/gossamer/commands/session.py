@@ -29,7 +29,7 @@ from gossamer.shell import gossamer_command
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included
 QUIET_STATES = ("starting", "alive", "finished")
-SAID = ("leaving", "lost", "busy", "waiting")  # events of the coordinator
+SAID = ("leaving", "lost", "busy", "waiting", "warning")  # events of the coordinator
 
 _LINES = {
     "started": "is started again ({place})",

@@ -290,6 +290,12 @@ class Membership:
                 seat.cause = "stopped"  # with the run, or by a signal: it is awaited
         self._advance(now_s)
 
+    def remove(self, place: int, cause: str, reason: str, now_s: float) -> None:
+        """Give up the process at a place, if there is one, even if it is irreplaceable."""
+        if place < len(self.seats) and self.seats[place].alive:
+            self._lose(self.seats[place], cause, reason, now_s)
+            self._advance(now_s)
+
     def heard_until(self, time_s: float) -> None:
         """Note that a worker was heard then, so that the coordinator is not cut off itself."""
         self._last_heard_s = max(self._last_heard_s, time_s)

@@ -142,7 +142,7 @@ class Loss(Message):
 
     worker: Index
     incarnation: Counter
-    cause: Short  # crash, hang, silent, link, faulty, replaced, or as in `LeaveRequest`
+    cause: Short  # crash, hang, silent, link, faulty, replaced, revoked, or as in `LeaveRequest`
     reason: Text
     round: RoundOrNone  # the newest that anybody had started
 
@@ -174,6 +174,8 @@ class View(Message):
     entries: tuple[Entry, ...]
     losses: tuple[Loss, ...]  # the newest few
     leaving: tuple[Index, ...] = ()  # dismissed: each ends before the first round without it
+    # Names whose certificates were revoked, each with the edition that is valid.
+    editions: tuple[tuple[Short, Counter], ...] = ()
 
     def peer(self, worker: int) -> Peer | None:
         """Return the process with this index; None if there was never one."""
