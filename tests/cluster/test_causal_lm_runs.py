@@ -100,6 +100,9 @@ def test_a_model_of_hugging_face_survives_a_killed_worker_and_writes_in_transfor
         check_export(run.path / "model")
     check_export(export_averaged(real.path, job_of(real.recipe()), Path("gathered")))
     Path("plays.jsonl").unlink()  # the data stayed on another machine
+    assert command("export", "real") == 0
+    check_export(Path("real/export"))
+    capsys.readouterr()
     assert command("sample", "real", "--prompt", "KING.", "--length", "5") == 0
     assert capsys.readouterr().out.startswith("KING.")
 

@@ -15,6 +15,8 @@ from gossamer.cluster.book import Book
 from gossamer.cluster.export import Vectors, read_vectors, syncer_folder, worker_folder
 from gossamer.cluster.job import Job
 from gossamer.cluster.programs import Program, RecipeProgram
+from gossamer.cluster.results import FINAL
+from gossamer.cluster.selection import select_models
 from gossamer.commands.placing import Places
 from gossamer.commands.session import Session
 from gossamer.config import Recipe
@@ -69,7 +71,6 @@ class RecipeSession(Session):
         super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
         self._book = Book(recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers)
-        self._spoilt: set[int] = set()  # workers whose own summary has a failure
         self._measurer = Measurer(plan, view.say)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
@@ -114,8 +115,6 @@ class RecipeSession(Session):
             completed = fields["rounds_completed"]
             loss = fields["train_loss"]
             self._finished.add(worker)
-            if fields.get("failure"):
-                self._spoilt.add(worker)
             self._book.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
             self._tell_rounds()
             return
@@ -155,16 +154,29 @@ class RecipeSession(Session):
         self._measurer.close()
         self._record("stopped", self._book.standing(time.monotonic()))
 
+    def _final_vectors(self) -> list[Vectors]:
+        """Return the results that make up the run's model. Raises `RunFailed` without them."""
+        folder = self._plan.folder.path
+        paths = [worker_folder(folder, worker) / FINAL for worker in sorted(self._finished)]
+        if missing := [path for path in paths if not path.is_file()]:
+            raise RunFailed(
+                f"the workers have finished, but {missing[0]} is missing: on several machines "
+                f"--out must be a folder that all of them share"
+            )
+        selection = select_models(folder, run_id=self._coordinator.membership.run_id)
+        if not selection.is_final or selection.rounds != self._num_rounds:
+            raise RunFailed(f"the newest model in {folder} is that of {selection.used_line()}")
+        for line in selection.left_out_lines():
+            self._view.say(f"in the final model, {line}")
+        return [read_vectors(path) for path in selection.paths.values()]
+
     async def _finish(self) -> dict[str, Any]:
         """Measure what the workers have left, write everything, and return the summary."""
         plan = self._plan
         await asyncio.gather(*self._measuring)
         if not self._finished:
             raise RunFailed("no worker has finished; each one's log.txt says why")
-        sound = self._finished - self._spoilt or self._finished
-        for worker in sorted(self._finished - sound):
-            self._view.say(f"the model of worker {worker} is left out of the average")
-        vectors = self._measurer.finals(sorted(sound))
+        vectors = self._final_vectors()
         measured = await self._measurer.of(vectors)
         engine = self._measurer.engine
         book = self._book.summary()
@@ -265,17 +277,6 @@ class Measurer:
     def averaged_state(self, vectors: Sequence[Vectors]) -> dict[str, torch.Tensor]:
         """Return the state dict of the averaged model, in host memory."""
         return self._with_engine(lambda engine: engine.state_dict(*average(vectors)))
-
-    def finals(self, workers: Sequence[int]) -> list[Vectors]:
-        """Return the workers' final vectors. Raises `RunFailed` where they are not here."""
-        paths = [worker_folder(self._folder, w) / "final.safetensors" for w in workers]
-        missing = [path for path in paths if not path.is_file()]
-        if missing:
-            raise RunFailed(
-                f"the workers have finished, but {missing[0]} is missing: on several machines "
-                f"--out must be a folder that all of them share"
-            )
-        return [read_vectors(path) for path in paths]
 
     def close(self) -> None:
         """Measure no more."""

@@ -179,8 +179,8 @@ class WorkerContext(Outlet, Mail):
         return other
 
     def end_method(self) -> None:
-        """Make later averages plain means: without codec, tape, or weights by batch size."""
-        self.encoding, self.course = Encoding(), None
+        """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
+        self.encoding, self.course, self.norm_ratio_max = Encoding(), None, None
         self._settings = self._settings.model_copy(update={"batch_sizes": None})
 
     @property
