@@ -131,7 +131,8 @@ class Network(Settings):
         default=KEEPALIVE_S,
         gt=0,
         description="time after which a transfer without progress has failed, and a connection "
-        "to the coordinator without an answer is lost",
+        "to the coordinator without an answer is lost; real connections get twice as long, and "
+        "transfers up to four times while their peer answers",
     )
 
     @model_validator(mode="after")
