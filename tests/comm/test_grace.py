@@ -42,6 +42,12 @@ class Script:
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         return self.box.pop((src, kind), None)
 
+    async def answer(self, learner: int) -> Letter | None:
+        return self.poll(learner, "fragment")
+
+    async def meanwhile(self) -> None:
+        """Do nothing: there are no other syncers."""
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         self.coming.sort(key=lambda item: item[0])
         until_s = float("inf") if timeout is None else self.now_s + timeout
@@ -60,7 +66,7 @@ def test_the_grace_window_leaves_time_for_the_result_s_way() -> None:
         report = Letter(0, step, (round(STEP_S * 1e9),), NOTHING)
         script.coming.append((step * STEP_S, "report", report))
     reports = Reports(
-        script, minimum=1, in_step=True, due_steps=4, meanwhile=lambda: None,  # type: ignore[arg-type]
+        script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
         known={},
     )  # fmt: skip
 
@@ -68,7 +74,7 @@ def test_the_grace_window_leaves_time_for_the_result_s_way() -> None:
         """Seconds from the report until the request of that step closes."""
         assert await reports.gather(step, grace=GRACE) == (0,)
         closed_s = script.now_s
-        await reports.pull((0,), step, 0, lambda learner: script.poll(learner, "fragment"))
+        await reports.pull((0,), step, 0, script.answer)
         assert script.now_s - closed_s == pytest.approx(TRAVEL_S)
         return closed_s - step * STEP_S
 
@@ -87,10 +93,10 @@ def test_a_learner_that_does_not_answer_is_no_sign_of_a_slow_network() -> None:
     """It is waited for until the result is due; the next merges have their grace all the same."""
     script = Script(silent=(1,))
     reports = Reports(
-        script, minimum=1, in_step=True, due_steps=4, meanwhile=lambda: None,  # type: ignore[arg-type]
+        script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
         known={},
     )  # fmt: skip
-    work = reports.pull((0, 1), 1, 0, lambda learner: script.poll(learner, "fragment"))
+    work = reports.pull((0, 1), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [0]
     assert script.now_s == script.deadline
     assert reports.estimate().sync_s == pytest.approx(2 * TRAVEL_S)
@@ -99,10 +105,10 @@ def test_a_learner_that_does_not_answer_is_no_sign_of_a_slow_network() -> None:
 def test_another_learner_answers_in_place_of_one_that_dies() -> None:
     script = Script(silent=(0,), ends={0: 5.0})
     reports = Reports(
-        script, minimum=1, in_step=False, due_steps=4, meanwhile=lambda: None,  # type: ignore[arg-type]
+        script, minimum=1, in_step=False, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
         known={"connected": [0, 1], "steps": [(0, 1), (1, 1)]},
     )  # fmt: skip
-    work = reports.pull((0,), 1, 0, lambda learner: script.poll(learner, "fragment"))
+    work = reports.pull((0,), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [1]
 
 
@@ -113,7 +119,7 @@ def test_requests_keep_their_distance_while_a_learner_has_not_reported() -> None
         report = Letter(0, step, (round(STEP_S * 1e9),), NOTHING)
         script.coming.append((step * STEP_S / 4, "report", report))
     reports = Reports(
-        script, minimum=1, in_step=False, due_steps=0, meanwhile=lambda: None,  # type: ignore[arg-type]
+        script, minimum=1, in_step=False, due_steps=0, meanwhile=script.meanwhile,  # type: ignore[arg-type]
         known={},
     )  # fmt: skip
 

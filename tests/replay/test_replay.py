@@ -98,6 +98,17 @@ def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     assert torch.equal(stacked(outcomes), parameters)
 
 
+@pytest.mark.parametrize("name", ["async_diloco", "decoupled_diloco"])
+def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: Path) -> None:
+    """Their tapes say that arithmetic was done beside the loop, and have no event of it."""
+    job = job_of(name)
+    parameters = simulated(job)
+    for path in run.glob(f"*/{tape.TAPE}"):
+        assert '"beside":false' in path.read_text()
+        path.write_text(path.read_text().replace('"beside":false', '"beside":true'))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 def test_a_replay_ends_after_any_round(run: Path) -> None:
     """There the workers are as at the end of a run of so many rounds."""
     job = job_of("diloco", schedule="constant", warmup_steps=0)

@@ -176,6 +176,7 @@ def newest(
 
     One that is damaged counts as lost: its note has not so many `numbers`, all `within` a range, or
     its payload is not of so many values as `like`, in `coding` or else the encoding of its sender.
+    It is read at once; for a letter with a part of the model, see `newest_vector`.
     """
     letter = ctx.poll(src, kind, part)
     if letter is None:
@@ -183,11 +184,46 @@ def newest(
     if coding is None:
         coding = AS_IS if like is NOTHING else Coding(_codec_of(ctx, src))
     try:
-        if len(letter.note) != numbers or not all(number in within for number in letter.note):
-            raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")
-        values = coding.of(like).read(letter.payload)
+        _check_note(letter, kind, numbers, within)
+        return _decoded(letter, coding, like)
     except PayloadCorrupt as error:
-        ctx.record("damaged_letters", 1.0)
-        ctx.warn_of(src, error)
+        _note_damaged(ctx, src, error)
         return None
+
+
+async def newest_vector(
+    ctx: LetterContext,
+    src: int,
+    kind: str,
+    *,
+    numbers: int,
+    like: Tensor,
+    part: int = 0,
+    coding: Coding | None = None,
+    within: range = COUNTS,
+) -> Letter | None:
+    """Take the newest letter as `newest` does, and check and decode it by `ctx.compute`."""
+    letter = ctx.poll(src, kind, part)
+    if letter is None:
+        return None
+    try:
+        _check_note(letter, kind, numbers, within)
+        return await ctx.compute(_decoded, letter, coding or Coding(_codec_of(ctx, src)), like)
+    except PayloadCorrupt as error:
+        _note_damaged(ctx, src, error)
+        return None
+
+
+def _check_note(letter: Letter, kind: str, numbers: int, within: range) -> None:
+    if len(letter.note) != numbers or not all(number in within for number in letter.note):
+        raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")
+
+
+def _decoded(letter: Letter, coding: Coding, like: Tensor) -> Letter:
+    values = coding.of(like).read(letter.payload)
     return letter if values is letter.payload else replace(letter, payload=values)
+
+
+def _note_damaged(ctx: LetterContext, src: int, error: PayloadCorrupt) -> None:
+    ctx.record("damaged_letters", 1.0)
+    ctx.warn_of(src, error)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
 from gossamer.comm import quorum
@@ -155,7 +155,7 @@ class Reports:
         minimum: int,
         in_step: bool,
         due_steps: int,
-        meanwhile: Callable[[], None],
+        meanwhile: Callable[[], Awaitable[None]],
         known: Mapping[str, Any],
     ) -> None:
         self._ctx, self._minimum = ctx, minimum
@@ -281,7 +281,7 @@ class Reports:
 
     async def _listen(self, timeout_s: float | None) -> bool:
         """Wait for letters, or workers that come or go; return whether there are any."""
-        self._meanwhile()
+        await self._meanwhile()
         before, self._news = self._news, await self._ctx.mail(self._news, timeout_s)
         return self._news > before
 
@@ -293,7 +293,7 @@ class Reports:
         learners: tuple[int, ...],
         step: int,
         part: int,
-        answer: Callable[[int], Letter | None],
+        answer: Callable[[int], Awaitable[Letter | None]],
         *,
         kind: str = "pull",
     ) -> list[Letter]:
@@ -318,7 +318,7 @@ class Reports:
                 ctx.post(learner, kind, NOTHING, step=step, note=(part,), traffic=CONTROL)
             asked += to_ask
             for learner in asked:
-                letter = answer(learner)
+                letter = await answer(learner)
                 if letter is not None and letter.step == step:
                     answers[learner] = letter
                     self._sync_s = 2 * (ctx.now() - began_s)  # as long again for the result

@@ -21,7 +21,7 @@ has last received (`restore`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -30,7 +30,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Coding
-from gossamer.comm.letters import LOST, NOTHING, Letter, LetterContext, newest
+from gossamer.comm.letters import LOST, NOTHING, Letter, LetterContext, newest, newest_vector
 from gossamer.comm.shown import check_finite
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
@@ -61,7 +61,7 @@ def in_charge(ctx: LetterContext, index: int) -> int:
     return next((syncer for syncer in order if syncer in present), order[0])
 
 
-def answer_pull(
+async def answer_pull(
     ctx: LetterContext,
     pull: Letter,
     part: Fragment,
@@ -79,20 +79,24 @@ def answer_pull(
         note: the version received, and steps and tokens since then.
         beside: whether syncers divide learners.
     """
-    received, now = values
-    payload = gather(now, part.slices)
-    if not ctx.encoding.is_exact and not payload.is_meta:
-        payload = gather(received, part.slices).sub_(payload)
-    check_finite(ctx, payload, "fragment")
+    payload = await ctx.compute(_pulled, ctx, part, *values)
     home = in_charge(ctx, ctx.worker) if beside else pull.src
-    payload = ctx.encoding.posted(str(part.index), payload)
     if home == pull.src:
         ctx.post(home, "fragment", payload, step=pull.step, note=note)
     else:
         ctx.post(home, "relayed", payload, step=pull.step, part=part.index, note=(*note, pull.src))
 
 
-def answer_restore(
+def _pulled(ctx: LetterContext, part: Fragment, received: Tensor, now: Tensor) -> Tensor:
+    """Return the payload of `answer_pull`."""
+    values = gather(now, part.slices)
+    if not ctx.encoding.is_exact and not values.is_meta:
+        values = gather(received, part.slices).sub_(values)
+    check_finite(ctx, values, "fragment")
+    return ctx.encoding.posted(str(part.index), values)
+
+
+async def answer_restore(
     ctx: LetterContext, request: Letter, part: Fragment, received: Tensor, note: tuple[int, int]
 ) -> None:
     """Give a syncer that has lost a fragment the values that a learner has last received.
@@ -101,7 +105,7 @@ def answer_restore(
         received: [P].
         note: their version, and the tokens of all learners as last heard.
     """
-    payload = gather(received, part.slices)
+    payload = await ctx.compute(gather, received, part.slices)
     ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
 
 
@@ -120,19 +124,22 @@ class ByFragment:
         """Return the learners that this syncer tells of merges."""
         return tuple(sorted({*self._ctx.connected(), *self._ctx.joining()}))
 
-    def answer(self, learner: int, part: Fragment) -> Letter | None:
+    async def answer(self, learner: int, part: Fragment) -> Letter | None:
         """Take a learner's newest answer to a pull, if one has come."""
         like = self._state.point[: part.numel]
-        return newest(self._ctx, learner, "fragment", numbers=3, like=like)
+        return await newest_vector(self._ctx, learner, "fragment", numbers=3, like=like)
 
-    def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
+    async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
         """Return answers with outer gradients: the syncer's own value minus the learner's."""
-        return [replace(a, payload=self._outer_gradient(part, a.payload)) for a in answers]
+        return [
+            replace(answer, payload=await self._outer_gradient(part, answer.payload))
+            for answer in answers
+        ]
 
-    def _outer_gradient(self, part: Fragment, given: Tensor) -> Tensor:
+    async def _outer_gradient(self, part: Fragment, given: Tensor) -> Tensor:
         if given.is_meta or not self._ctx.encoding.is_exact:  # see `answer_pull`
             return given
-        return gather(self._state.point, part.slices).sub_(given)
+        return await self._ctx.compute(lambda: gather(self._state.point, part.slices).sub_(given))
 
     def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
         """Return whether a fragment is lost, or is from an old copy of the syncer's disk.
@@ -148,10 +155,12 @@ class ByFragment:
         """Return whether to leave another syncer one more cycle to send an outdated fragment."""
         return False
 
-    def received(self, learner: int, part: Fragment) -> Letter | None:
+    async def received(self, learner: int, part: Fragment) -> Letter | None:
         """Take a learner's newest `answer_restore`, if one has come."""
         ctx, like = self._ctx, self._state.point[: part.numel]
-        return newest(ctx, learner, "received", numbers=2, like=like, part=part.index, coding=AS_IS)
+        return await newest_vector(
+            ctx, learner, "received", numbers=2, like=like, part=part.index, coding=AS_IS
+        )
 
     def restore(self, part: Fragment, received: Letter) -> None:
         """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
@@ -165,17 +174,17 @@ class ByFragment:
         """Return a merged outer gradient as all syncers will have it."""
         return delta
 
-    def hand_on(self, part: Fragment, step: int) -> None:
+    async def hand_on(self, part: Fragment, step: int) -> None:
         """Tell the other syncers what has come of a global step, once it is saved."""
 
-    def serve(self) -> None:
+    async def serve(self) -> None:
         """Do what other syncers wait for; called before each wait of this one."""
 
 
 class ByLearner(ByFragment):
     """A syncer that has learners of its own, and a copy of all fragments.
 
-    Nothing here waits, so a state that is being saved does not change.
+    Only the syncer's one task calls it, so a state that is being saved does not change.
 
     Args:
         take_step: takes the outer step on a fragment of the state.
@@ -189,7 +198,7 @@ class ByLearner(ByFragment):
         fragments: Sequence[Fragment],
         *,
         take_step: Callable[[Fragment, Tensor], None],
-        tell: Callable[[Fragment, int], None],
+        tell: Callable[[Fragment, int], Awaitable[None]],
     ) -> None:
         super().__init__(ctx, state)
         self._fragments, self._take_step, self._tell = fragments, take_step, tell
@@ -234,17 +243,24 @@ class ByLearner(ByFragment):
             self._marks[part.index] = found % _MARKS
         return self._marks[part.index]
 
+    async def _computed_mark(self, part: Fragment) -> int:
+        """Return `_mark`, by `ctx.compute` where it is not known."""
+        known = self._marks.get(part.index)
+        return await self._ctx.compute(self._mark, part) if known is None else known
+
     # ------------------------------------------------------------------------ what it merges itself
 
-    def answer(self, learner: int, part: Fragment) -> Letter | None:
+    async def answer(self, learner: int, part: Fragment) -> Letter | None:
         ctx, home = self._ctx, in_charge(self._ctx, learner)
         if home == ctx.worker:
-            return super().answer(learner, part)
+            return await super().answer(learner, part)
         like, coding = self._state.point[: part.numel], self._coding
-        share = newest(ctx, home, "share", numbers=5, like=like, part=learner, coding=coding)
+        share = await newest_vector(
+            ctx, home, "share", numbers=5, like=like, part=learner, coding=coding
+        )
         return None if share is None else replace(share, src=learner)
 
-    def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
+    async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
         """Return outer gradients from this copy's values; those from others have no weight.
 
         None are returned where a learner or syncer has a later merge than this copy. This syncer
@@ -258,10 +274,10 @@ class ByLearner(ByFragment):
         given: list[Letter] = []
         for answer in answers:
             if len(answer.note) == 3:
-                given += super().outer_gradients(part, [answer])
+                given += await super().outer_gradients(part, [answer])
             else:
                 version, steps, tokens, _, mark = answer.note
-                is_alike = mark == self._mark(part)
+                is_alike = mark == await self._computed_mark(part)
                 note = (version, steps, tokens) if is_alike else (version, 0, 0)
                 given.append(replace(answer, note=note))
         return given
@@ -285,11 +301,14 @@ class ByLearner(ByFragment):
         self._result = self._mark(part), payload
         return written.decode(payload)
 
-    def hand_on(self, part: Fragment, step: int) -> None:
+    def _empty_result(self, part: Fragment) -> tuple[int, Tensor]:
+        nothing = torch.zeros_like(self._state.point[: part.numel])
+        return self._mark(part), self._coding.of(nothing).encode(nothing)
+
+    async def hand_on(self, part: Fragment, step: int) -> None:
         state, p = self._state, part.index
         if self._result is None:  # nobody was in it; learners in step wait to hear just that
-            nothing = torch.zeros_like(state.point[: part.numel])
-            self._result = self._mark(part), self._coding.of(nothing).encode(nothing)
+            self._result = await self._ctx.compute(self._empty_result, part)
         else:
             self._marks.pop(p, None)
         (before, payload), self._result = self._result, None
@@ -300,31 +319,31 @@ class ByLearner(ByFragment):
 
     # ------------------------------------------------------------------------- what others wait for
 
-    def serve(self) -> None:
+    async def serve(self) -> None:
         for src, kind, part in self._ctx.arrived():
             if kind in self._handlers and part < len(self._fragments):
-                self._handlers[kind](src, self._fragments[part])
+                await self._handlers[kind](src, self._fragments[part])
 
-    def _relay(self, learner: int, part: Fragment) -> None:
+    async def _relay(self, learner: int, part: Fragment) -> None:
         """Pass a learner's outer gradient on to the syncer that has asked for it."""
         ctx, like = self._ctx, self._state.point[: part.numel]
-        given = newest(ctx, learner, "relayed", numbers=4, like=like, part=part.index)
+        given = await newest_vector(ctx, learner, "relayed", numbers=4, like=like, part=part.index)
         if given is None or given.note[3] not in self._others():
             return
-        delta = self._outer_gradient(part, given.payload)
+        delta = await self._outer_gradient(part, given.payload)
         try:
-            payload = self._encoding.posted(f"{learner}.{part.index}", delta)
+            payload = await ctx.compute(self._encoding.posted, f"{learner}.{part.index}", delta)
         except EncodingError:  # too large for the codec: its learner has diverged
             ctx.record("damaged_letters", 1.0)
             return
-        note = (*given.note[:3], self._version(part), self._mark(part))
+        note = (*given.note[:3], self._version(part), await self._computed_mark(part))
         ctx.post(given.note[3], "share", payload, step=given.step, part=learner, note=note)
 
-    def _follow(self, syncer: int, part: Fragment) -> None:
+    async def _follow(self, syncer: int, part: Fragment) -> None:
         """Take the outer step that another syncer has merged, or ask for the whole fragment."""
         state, p, like = self._state, part.index, self._state.point[: part.numel]
         numbers = 1 + state.merged_in.shape[1]
-        merged = newest(
+        merged = await newest_vector(
             self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
         )
         if merged is None or merged.step <= self._version(part):
@@ -332,16 +351,16 @@ class ByLearner(ByFragment):
         before, *tokens = merged.note
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
-        if before != self._mark(part):
+        if before != await self._computed_mark(part):
             self._ask(part, [syncer])
             return
         if any(tokens):
-            self._take_step(part, merged.payload)
+            await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step
             state.merged_tokens[p, is_in] = torch.tensor(tokens, device="cpu")[is_in]
             self._marks.pop(p, None)
-        self._tell(part, merged.step)
+        await self._tell(part, merged.step)
 
     def _ask(self, part: Fragment, syncers: Sequence[int]) -> None:
         """Tell syncers which merge of a fragment is the newest here; see `_compare`."""
@@ -352,7 +371,7 @@ class ByLearner(ByFragment):
                 note=(self._version(part),), traffic=CONTROL,
             )  # fmt: skip
 
-    def _compare(self, syncer: int, part: Fragment) -> None:
+    async def _compare(self, syncer: int, part: Fragment) -> None:
         """Send another syncer a fragment of which it has an older merge; ask for a newer one."""
         state, p, mine = self._state, part.index, self._version(part)
         asked = newest(self._ctx, syncer, "behind", numbers=1, part=p)
@@ -362,23 +381,24 @@ class ByLearner(ByFragment):
             self._ask(part, [syncer])
             return
         note = (*state.merged_in[p].tolist(), *state.merged_tokens[p].tolist())
-        self._ctx.post(syncer, "whole", self._content(part), step=mine, part=p, note=note)
+        content = await self._ctx.compute(self._content, part)
+        self._ctx.post(syncer, "whole", content, step=mine, part=p, note=note)
 
-    def _adopt(self, syncer: int, part: Fragment) -> None:
+    async def _adopt(self, syncer: int, part: Fragment) -> None:
         """Take another syncer's copy of a fragment where it has a later merge."""
         state, p = self._state, part.index
         learners = state.merged_in.shape[1]
         like = state.point.new_empty(2 * part.numel)
-        whole = newest(
+        whole = await newest_vector(
             self._ctx, syncer, "whole", numbers=2 * learners, like=like, part=p, coding=AS_IS
         )
         if whole is None or whole.step <= self._version(part):
             return
         point, momentum = whole.payload.chunk(2)
-        scatter(state.point, part.slices, point)
-        scatter(state.momentum, part.slices, momentum)
+        await self._ctx.compute(scatter, state.point, part.slices, point)
+        await self._ctx.compute(scatter, state.momentum, part.slices, momentum)
         state.versions[p] = whole.step
         state.merged_in[p] = torch.tensor(whole.note[:learners], device="cpu")
         state.merged_tokens[p] = torch.tensor(whole.note[learners:], device="cpu")
         self._marks.pop(p, None)
-        self._tell(part, whole.step)
+        await self._tell(part, whole.step)

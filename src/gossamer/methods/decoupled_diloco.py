@@ -63,6 +63,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -73,7 +74,15 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.letters import LOST, Letter, LetterContext, newest, payload_of, with_letters
+from gossamer.comm.letters import (
+    LOST,
+    Letter,
+    LetterContext,
+    newest,
+    newest_vector,
+    payload_of,
+    with_letters,
+)
 from gossamer.comm.reports import (
     MergeWatch,
     Reports,
@@ -299,16 +308,18 @@ class DecoupledDiLoCo(Method):
         )
 
     async def run(self, ctx: Context, state: MethodState) -> None:
-        learner = _Learner(self, with_letters(ctx), state_of(LearnerState, state))
+        copy = await ctx.compute(ctx.replica.parameters.clone)
+        learner = _Learner(self, with_letters(ctx), state_of(LearnerState, state), copy)
         kept = "lost"  # what becomes of tokens that no merge has had
         if not learner.ctx.continues:
-            learner.receive()  # a donor's state is as old as its way was long
+            await learner.receive()  # a donor's state is as old as its way was long
         try:
             async for round_ in ctx.rounds(learner.state):
                 async with ctx.task_group() as tasks:
                     host = tasks.start(learner.serve())
                     await learner.train(round_.index)
-                    host.cancel()
+                    async with learner.lock:  # an answer that was begun is sent
+                        host.cancel()
                 learner.unmerged.end_round(round_.index)
             for syncers in dict.fromkeys(map(learner.syncers_of, learner.fragments)):
                 learner.merges.check(syncers)
@@ -339,8 +350,8 @@ class DecoupledDiLoCo(Method):
         shards = self._shards(ctx, state, fragments)
         tally = Tally(ctx, state.trained) if ctx.tokens is not None else None
 
-        def meanwhile() -> None:
-            shards.serve()
+        async def meanwhile() -> None:
+            await shards.serve()
             if tally is not None:
                 tally.update()
 
@@ -351,7 +362,7 @@ class DecoupledDiLoCo(Method):
         untold = state.newest if ctx.continues else None
         for part in fragments if state.step else ():
             if shards.merges(part) and untold in (None, part.index):
-                self._broadcast(ctx, state, shards, part, state.step)
+                await self._broadcast(ctx, state, shards, part, state.step)
         while True:
             step = state.step + 1
             due = schedule.due(step)
@@ -372,8 +383,10 @@ class DecoupledDiLoCo(Method):
             # Later than its last merge, even if another syncer has made that, and counts ahead.
             state.step = max(step, int(state.versions[due]) + 1)
             make_room(state, learners)
-            given = shards.outer_gradients(part, answers)
-            merged = self._commit(state, part, given, partial(shards.agree, part))
+            given = await shards.outer_gradients(part, answers)
+            merged = await ctx.compute(
+                self._commit, state, part, given, partial(shards.agree, part)
+            )
             ctx.record("merged_learners", float(len(merged)))
             for tokens, steps in merged:
                 ctx.record("merged_tokens", float(tokens))
@@ -383,8 +396,8 @@ class DecoupledDiLoCo(Method):
                 continue
             state.reports, state.newest = reports.known(), due
             await ctx.checkpoint(state)  # before anybody is told: what is merged stays merged
-            shards.hand_on(part, state.step)
-            self._broadcast(ctx, state, shards, part, state.step)
+            await shards.hand_on(part, state.step)
+            await self._broadcast(ctx, state, shards, part, state.step)
 
     async def _restore(
         self,
@@ -402,7 +415,7 @@ class DecoupledDiLoCo(Method):
         came = await reports.pull((ahead.src,), ahead.step, part.index, take, kind="restore")
         received = max(came, key=lambda letter: letter.note[0], default=None)
         if received is not None:
-            shards.restore(part, received)
+            await ctx.compute(shards.restore, part, received)
             warn_of_restoring(ctx, received.src)
         return received
 
@@ -412,8 +425,8 @@ class DecoupledDiLoCo(Method):
         if self.syncers_divide == "fragments":
             return ByFragment(ctx, state)
 
-        def tell(part: Fragment, step: int) -> None:
-            self._broadcast(ctx, state, shards, part, step)
+        async def tell(part: Fragment, step: int) -> None:
+            await self._broadcast(ctx, state, shards, part, step)
 
         shards = ByLearner(
             ctx, state, fragments, take_step=partial(self._take_step, state), tell=tell
@@ -469,14 +482,14 @@ class DecoupledDiLoCo(Method):
             learning_rate=self.outer_learning_rate, momentum=self.outer_momentum,
         )  # fmt: skip
 
-    def _broadcast(
+    async def _broadcast(
         self, ctx: LetterContext, state: SyncerState, shards: ByFragment, part: Fragment, step: int
     ) -> None:
         """Tell the syncer's learners of a fragment, as of a global step."""
         p, version = part.index, int(state.versions[part.index])
         if version == LOST:
             return
-        payload = payload_of(ctx, gather(state.point, part.slices))
+        payload = await ctx.compute(lambda: payload_of(ctx, gather(state.point, part.slices)))
         learners = shards.learners()
         make_room(state, learners)
         merged_in, merged_tokens = state.merged_in[p].tolist(), state.merged_tokens[p].tolist()
@@ -486,12 +499,22 @@ class DecoupledDiLoCo(Method):
 
 
 class _Learner:
-    """One learner: its steps, and the answers of its host to the syncers."""
+    """One learner: its steps, and the answers of its host to the syncers.
 
-    def __init__(self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState) -> None:
+    Args:
+        host: a copy of the parameters [P], which is kept as they were after the last whole step.
+
+    Attributes:
+        lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
+    """
+
+    def __init__(
+        self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState, host: Tensor
+    ) -> None:
         self.method, self.ctx, self.state = method, ctx, state
         self.fragments = method.cut(ctx.replica.layout)
-        self.host = ctx.replica.parameters.clone()  # as it was after the last whole step
+        self.host = host
+        self.lock = asyncio.Lock()
         self.schedule = Schedule(len(self.fragments), method.inner_steps)
         self.in_step = method._in_step(ctx)
         self.likes = [self.host[: part.numel] for part in self.fragments]  # for checks of updates
@@ -534,63 +557,80 @@ class _Learner:
         report = await ctx.train(1)
         self.times.add(ctx.now() - began_s)
         self.merges.step()
-        state.step += 1
-        state.steps += 1
-        state.tokens += report.num_samples
-        self.host.copy_(ctx.replica.parameters)
+        async with self.lock:
+            state.step += 1
+            state.steps += 1
+            state.tokens += report.num_samples
+            await ctx.compute(self.host.copy_, ctx.replica.parameters)
         send_report(ctx, state.step, self.times)
         if self.shared is not None:
             self.shared.add(report.num_samples)
             state.trained = self.shared.trained
-        self.receive()
+        await self.receive()
         if self.in_step:
             await self._await_due()
 
     async def serve(self) -> None:
         """Answer pulls from the host's copy of the parameters, while training goes on."""
-        ctx, state, seen = self.ctx, self.state, 0
-        beside = self.method.syncers_divide == "learners"
+        seen = 0
         while True:
-            for syncer in ctx.syncers:
-                pull = newest(ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
-                if pull is not None:
-                    part = self.fragments[pull.note[0]]
-                    p = part.index
-                    note = (int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
-                    values = (state.anchor, self.host)
-                    answer_pull(ctx, pull, part, values, note, beside=beside)
-                    state.pulled[p] = state.step
-                    if state.asked[p] < 0:
-                        state.asked[p] = pull.step
-                lost = newest(ctx, syncer, "restore", numbers=1, within=range(len(self.fragments)))
-                if lost is not None:
-                    part = self.fragments[lost.note[0]]
-                    version = int(state.versions[part.index])
-                    answer_restore(ctx, lost, part, state.anchor, (version, state.trained))
-            seen = await ctx.mail(seen)
+            async with self.lock:
+                for syncer in self.ctx.syncers:
+                    await self._answer(syncer)
+            seen = await self.ctx.mail(seen)
 
-    def receive(self) -> None:
+    async def _answer(self, syncer: int) -> None:
+        """Answer a syncer's newest requests, if any have come."""
+        ctx, state = self.ctx, self.state
+        beside = self.method.syncers_divide == "learners"
+        pull = newest(ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
+        if pull is not None:
+            part = self.fragments[pull.note[0]]
+            p = part.index
+            note = (int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
+            values = (state.anchor, self.host)
+            await answer_pull(ctx, pull, part, values, note, beside=beside)
+            state.pulled[p] = state.step
+            if state.asked[p] < 0:
+                state.asked[p] = pull.step
+        lost = newest(ctx, syncer, "restore", numbers=1, within=range(len(self.fragments)))
+        if lost is not None:
+            part = self.fragments[lost.note[0]]
+            version = int(state.versions[part.index])
+            await answer_restore(ctx, lost, part, state.anchor, (version, state.trained))
+
+    async def receive(self) -> None:
         """Take the updates that have come and are due."""
-        ctx, state, parameters = self.ctx, self.state, self.ctx.replica.parameters
+        async with self.lock:
+            await self._receive()
+
+    def _apply(self, part: Fragment, values: Tensor) -> None:
+        """Write an update to the anchor, the parameters and their copy."""
+        parameters = self.ctx.replica.parameters
+        scatter(self.state.anchor, part.slices, values)
+        if self.method.blend:
+            values = values.lerp(gather(parameters, part.slices), self.method.blend)
+        scatter(parameters, part.slices, values)
+        scatter(self.host, part.slices, values)
+
+    async def _receive(self) -> None:
+        ctx, state = self.ctx, self.state
         own = in_charge(ctx, ctx.worker) if self.method.syncers_divide == "learners" else None
         for part, pulled in zip(self.fragments, state.pulled.tolist(), strict=True):
             p = part.index
             if self._is_early(p, pulled):
                 continue
             syncer = ctx.syncers[p % len(ctx.syncers)] if own is None else own
-            update = newest(ctx, syncer, "update", numbers=3, like=self.likes[p], part=p)
+            update = await newest_vector(
+                ctx, syncer, "update", numbers=3, like=self.likes[p], part=p
+            )
             if update is None:
                 continue
             state.heard[p], (version, merged_in, merged_tokens) = update.step, update.note
             state.pulled[p] = -1
             if version <= int(state.versions[p]):
                 continue
-            values = update.payload
-            scatter(state.anchor, part.slices, values)
-            if self.method.blend:
-                values = values.lerp(gather(parameters, part.slices), self.method.blend)
-            scatter(parameters, part.slices, values)
-            scatter(self.host, part.slices, values)
+            await ctx.compute(self._apply, part, update.payload)
             # What was merged before the first pull came from an earlier process of this learner.
             is_mine = 0 <= int(state.asked[p]) <= merged_in
             merged = merged_tokens if is_mine and merged_in > int(state.versions[p]) else 0
@@ -617,4 +657,4 @@ class _Learner:
         p = self.schedule.due(step)
         while p is not None and state.heard[p] < step and ctx.now() < until_s:
             seen = await ctx.mail(seen, until_s - ctx.now())
-            self.receive()
+            await self.receive()

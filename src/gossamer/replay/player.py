@@ -191,7 +191,7 @@ class Player:
             num_syncers=job.method.num_syncers,
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=_at_once if self.part.about["beside"] else None,
+            beside=_at_once if self.part.computes_beside else None,
         )
 
     # ----------------------------------------------------------------------------------- its turns

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
@@ -77,6 +78,17 @@ class TapedPart:
     def is_syncer_on_host(self) -> bool:
         """Return whether it is a syncer on the CPU; those of earlier releases used the GPU."""
         return not self.is_worker and self.process["machine"]["device"] == "cpu"
+
+    @property
+    def computes_beside(self) -> bool:
+        """Return whether its arithmetic was done beside the event loop, and is among its events.
+
+        In earlier releases the methods with syncers did theirs at once, however large the model.
+        """
+        if not (self.about["beside"] and self.process["syncers"]):
+            return bool(self.about["beside"])
+        with closing(self.events()) as events:
+            return any(event.key == ("compute",) for event in events)
 
     @property
     def name(self) -> str:

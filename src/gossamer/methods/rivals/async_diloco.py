@@ -72,6 +72,7 @@ from gossamer.comm.letters import (
     Letter,
     LetterContext,
     newest,
+    newest_vector,
     next_doublings,
     payload_of,
     with_letters,
@@ -180,11 +181,12 @@ class AsyncDiLoCo(Method):
             replica.steps_completed += self.inner_steps - steps  # the schedule goes by rounds
             ctx.record("local_steps", steps)
             state.samples += report.num_samples
-            delta = state.anchor.clone().sub_(replica.parameters)
-            check_finite(ctx, delta, "outer gradient")
+            delta = await ctx.compute(state.anchor.clone)
+            await ctx.compute(delta.sub_, replica.parameters)
+            await ctx.compute(check_finite, ctx, delta, "outer gradient")
             state.asked += 1
             note = (state.taken, state.version, state.samples, step_ns)
-            payload = ctx.encoding.posted("delta", delta)
+            payload = await ctx.compute(ctx.encoding.posted, "delta", delta)
             ctx.post(server, "delta", payload, step=state.asked, note=note)
             merges.step()
             if await self._receive(ctx, state):
@@ -210,16 +212,16 @@ class AsyncDiLoCo(Method):
                     state.doublings = next_doublings(state.doublings, None, ctx.deadline)
                 return False
             seen = await ctx.mail(seen, left_s)
-            answer = newest(ctx, server, "model", numbers=4, like=parameters)
+            answer = await newest_vector(ctx, server, "model", numbers=4, like=parameters)
             if (lost := newest(ctx, server, "restore", numbers=0)) is not None:
-                anchor = state.anchor.clone()
+                anchor = await ctx.compute(state.anchor.clone)
                 ctx.post(server, "received", anchor, step=lost.step, note=(state.version,))
         state.doublings = next_doublings(state.doublings, ctx.now() - began_s, ctx.deadline)
         ctx.encoding.settle("delta", is_merged=0 <= state.taken < answer.note[1])
         _, state.taken, state.version, state.steps = answer.note
         state.samples = 0
-        state.anchor.copy_(answer.payload)
-        parameters.copy_(answer.payload)
+        await ctx.compute(state.anchor.copy_, answer.payload)
+        await ctx.compute(parameters.copy_, answer.payload)
         return True
 
     def init_syncer(self, replica: Replica, num_workers: int) -> AsyncServerState:
@@ -236,19 +238,22 @@ class AsyncDiLoCo(Method):
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         ctx, state, seen = with_letters(ctx), state_of(AsyncServerState, state), 0
         if state.sender >= 0:  # saved before it was answered
-            self._answer(ctx, state, state.sender, state.asked)
+            await self._answer(ctx, state, state.sender, state.asked)
         while True:
             seen = await ctx.mail(seen)
             for worker in range(ctx.num_workers):
                 hello = newest(ctx, worker, "hello", numbers=0)
                 if hello is not None and await self._has_model(ctx, state, hello, 0):
-                    self._answer(ctx, state, worker, hello.step)
-                letter = newest(ctx, worker, "delta", numbers=4, like=state.point, within=_NOTED)
+                    await self._answer(ctx, state, worker, hello.step)
+                letter = await newest_vector(
+                    ctx, worker, "delta", numbers=4, like=state.point, within=_NOTED
+                )
                 if letter is not None and await self._has_model(ctx, state, letter, letter.note[1]):
-                    for name, value in self._take(ctx, state, letter).items():
+                    records = await ctx.compute(self._take, ctx, state, letter)
+                    for name, value in records.items():
                         ctx.record(name, float(value))
                     await ctx.checkpoint(state)  # before the answer: what is merged stays merged
-                    self._answer(ctx, state, worker, letter.step)
+                    await self._answer(ctx, state, worker, letter.step)
 
     async def _has_model(
         self, ctx: LetterContext, state: AsyncServerState, letter: Letter, version: int
@@ -261,19 +266,21 @@ class AsyncDiLoCo(Method):
         if state.arrivals != LOST and version <= state.arrivals + 1:
             return True
         worker, seen, until_s = letter.src, 0, ctx.now() + ctx.deadline
-        take = partial(newest, ctx, worker, "received", numbers=1, like=state.point, coding=AS_IS)
+        take = partial(
+            newest_vector, ctx, worker, "received", numbers=1, like=state.point, coding=AS_IS
+        )
         # On a slow link the answer to an earlier request may have come since.
-        if (received := take()) is None:
+        if (received := await take()) is None:
             ctx.post(worker, "restore", NOTHING, step=letter.step, traffic=CONTROL)
         while received is None:
             if ctx.now() >= until_s or worker not in {*ctx.connected(), *ctx.joining()}:
                 return False
             seen = await ctx.mail(seen, until_s - ctx.now())
-            received = take()
+            received = await take()
         if received.note[0] > state.arrivals:
-            state.point.copy_(received.payload)
-            state.momentum.zero_()
-            state.pending.zero_()
+            await ctx.compute(state.point.copy_, received.payload)
+            await ctx.compute(state.momentum.zero_)
+            await ctx.compute(state.pending.zero_)
             state.taken.fill_(UNKNOWN)
             state.arrivals = received.note[0]
             warn_of_restoring(ctx, worker)
@@ -312,12 +319,15 @@ class AsyncDiLoCo(Method):
         share = ctx.weight(worker) * ctx.num_workers / total
         return delta if share == 1 else delta.mul_(share)
 
-    def _answer(self, ctx: LetterContext, state: AsyncServerState, worker: int, asked: int) -> None:
+    async def _answer(
+        self, ctx: LetterContext, state: AsyncServerState, worker: int, asked: int
+    ) -> None:
         """Send the model as it is now to the worker that has asked, in its letter `asked`."""
         state.answers += 1
         steps = self._steps_of(ctx, state, worker)
         note = (asked, max(0, int(state.taken[worker])), state.arrivals, steps)
-        payload = payload_of(ctx, state.point.clone())  # Theta goes on meanwhile
+        model = await ctx.compute(state.point.clone)  # Theta goes on meanwhile
+        payload = await ctx.compute(payload_of, ctx, model)
         ctx.post(worker, "model", payload, step=state.answers, note=note)
 
     def _steps_of(self, ctx: LetterContext, state: AsyncServerState, worker: int) -> int:
