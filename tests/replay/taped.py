@@ -20,7 +20,7 @@ from gossamer.sim import letters, syncers
 from gossamer.sim.fault_plan import Crash
 from gossamer.sim.worker import SimWorker
 
-MACHINE = {"torch": "any", "threads": 1}
+MACHINE = {"torch": "any", "threads": 1, "device": "cpu"}
 
 Boundary = Callable[[WorkerContext, MethodState], Awaitable[None]]
 
