@@ -116,7 +116,7 @@ async def test_a_round_trip_as_long_as_the_keepalive_breaks_nothing() -> None:
 
 
 async def test_a_first_connection_may_take_longer_than_the_keepalive() -> None:
-    """Its handshakes take three round trips."""
+    """Its handshakes take several round trips."""
     keepalive_s = 2 * KEEPALIVE_S
     async with thin(keepalive_s, greets=False) as (ends, lines):
         for line in lines:

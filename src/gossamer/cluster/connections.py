@@ -17,7 +17,7 @@ from gossamer.errors import ConfigError
 
 Options = list[tuple[str, Any]]
 
-CONNECT_KEEPALIVES = 2  # that connecting may take: three round trips, perhaps in a full queue
+CONNECT_KEEPALIVES = 3  # that connecting may take: four round trips, perhaps in a full queue
 STALL_KEEPALIVES = 4  # for which a transfer may stand still while its peer answers pings
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
