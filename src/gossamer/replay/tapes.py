@@ -77,7 +77,7 @@ class TapedPart:
     @property
     def is_syncer_on_host(self) -> bool:
         """Return whether it is a syncer on the CPU; those of earlier releases used the GPU."""
-        return not self.is_worker and self.process["machine"]["device"] == "cpu"
+        return not self.is_worker and self.process["machine"].get("device") == "cpu"
 
     @property
     def computes_beside(self) -> bool:
