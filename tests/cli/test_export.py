@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 from collections.abc import Callable, Sequence
@@ -15,12 +16,15 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.coordinator import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
 from gossamer.cluster.own_model import OwnModel
 from gossamer.cluster.results import write_final, write_summary
+from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.config import load_recipe
-from gossamer.deployment import job_of
+from gossamer.deployment import coordinator_of, job_of
 from gossamer.errors import ConfigError
 
 Command = Callable[..., Any]
@@ -169,6 +173,35 @@ def test_a_simulation_gives_the_model_of_its_newest_round(gossamer: Command, run
         state = read(Path(out))
         assert state.keys() == dict(run.job.task.build().named_parameters()).keys()
         assert all(torch.equal(state[name], trained[name]) for name in state)
+
+
+def test_a_worker_that_was_started_by_hand_leaves_what_transformers_needs(
+    gossamer: Command, folder: Path
+) -> None:
+    from transformers import AutoModelForCausalLM
+
+    sizes = {"n_embd": 8, "n_layer": 1, "n_head": 1, "n_positions": 8, "vocab_size": 2048}
+    Path("config.json").write_text(json.dumps({"model_type": "gpt2", **sizes}))
+    Path("own.txt").write_text("To be, or not to be, that is the question.\n" * 200)
+    task = '"causal_lm"\nmodel = "config.json"\ndata = "own.txt"'
+    Path("own.toml").write_text(RECIPE.replace('"text"\nmodel = "llama-nano"', task))
+    recipe = load_recipe(Path("own.toml"), ["train.workers=1", "run.tape=false"])
+    job = job_of(recipe)
+
+    async def train() -> None:
+        store, listen = folder / "run.sqlite", "127.0.0.1:0"
+        hub = Coordinator(coordinator_of(recipe, job.configuration, store=store, listen=listen))
+        link = ProcessLink(await hub.start())
+        await WorkerProcess(job, link, folder="run", worker=0, journal=True).run()
+        await hub.close(0.0)
+
+    asyncio.run(train())
+    for name in ("own.txt", "own.toml"):
+        Path(name).unlink()
+    assert gossamer("export", "run").code == 0
+    embedding = AutoModelForCausalLM.from_pretrained("run/export").transformer.wte.weight
+    trained = load_file("run/worker-000/final.safetensors")["parameters"]
+    assert torch.equal(embedding.flatten(), trained[: embedding.numel()])
 
 
 def program_model(value: float) -> nn.Module:
