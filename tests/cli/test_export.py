@@ -176,10 +176,11 @@ def test_a_simulation_gives_the_model_of_its_newest_round(gossamer: Command, run
 
 
 def test_a_worker_that_was_started_by_hand_leaves_what_transformers_needs(
-    gossamer: Command, folder: Path
+    gossamer: Command, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from transformers import AutoModelForCausalLM
 
+    monkeypatch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
     sizes = {"n_embd": 8, "n_layer": 1, "n_head": 1, "n_positions": 8, "vocab_size": 2048}
     Path("config.json").write_text(json.dumps({"model_type": "gpt2", **sizes}))
     Path("own.txt").write_text("To be, or not to be, that is the question.\n" * 200)
