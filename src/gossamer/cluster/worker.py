@@ -279,6 +279,8 @@ class WorkerProcess(Process, Worker):
         if self.root is None or state.rounds_completed < self.job.training.rounds:
             return None
         summary, path = read_summary(self.root), self.root / FINAL
+        if "generation" not in summary:  # the first release saved the worker's own weights there
+            return None
         is_same_run = summary.get("run_id") == self.run_id
         is_same_round = summary.get("rounds_completed") == state.rounds_completed
         return path if is_same_run and is_same_round and path.is_file() else None
