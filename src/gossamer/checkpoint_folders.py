@@ -12,10 +12,12 @@ import json
 import logging
 import os
 import shutil
+import uuid
 import weakref
 import zlib
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -25,8 +27,10 @@ from gossamer.heartbeat import beat
 from gossamer.migrations.checkpoints import read_unsealed
 
 STATE = "state.json"
+LOCK = ".lock"  # in a folder while a process writes to it, and after that process was killed
 _CHECKSUM = b', "checksum": '  # and eight hexadecimal digits
 _REPLACED = ".replaced"  # ends the hidden name of a checkpoint while another takes its place
+_REMOVED = ".removed.partial"  # ends the hidden name of a folder while it is deleted
 _BLOCK_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
 
@@ -144,7 +148,7 @@ def partial_of(folder: Path) -> Path:
 def written_aside(folder: Path) -> Iterator[Path]:
     """Yield a new folder to write to, which becomes `folder` when all is written, or vanishes."""
     aside = partial_of(folder)
-    shutil.rmtree(aside, ignore_errors=True)
+    remove(aside)
     try:
         aside.mkdir(parents=True)
         yield aside
@@ -160,7 +164,7 @@ def appear(partial: Path, folder: Path) -> None:
     """
     former = folder.with_name(f".{folder.name}{_REPLACED}") if folder.exists() else None
     if former is not None:
-        shutil.rmtree(former, ignore_errors=True)
+        remove(former)
         folder.rename(former)
     partial.rename(folder)
     names = os.open(folder.parent, os.O_RDONLY)
@@ -169,14 +173,34 @@ def appear(partial: Path, folder: Path) -> None:
     finally:
         os.close(names)
     if former is not None:
-        shutil.rmtree(former)
+        remove(former)
 
 
 def remove(folder: Path) -> None:
-    """Remove a checkpoint. Where this is killed, `sweep` removes the rest."""
-    hidden = partial_of(folder.with_name(f"{folder.name}.removed"))
-    shutil.rmtree(hidden, ignore_errors=True)
-    shutil.rmtree(folder.rename(hidden))
+    """Remove a folder, if it exists. Its name is free afterwards, even if its files must stay.
+
+    NFS keeps a file for as long as a process has it open. `sweep` removes the rest later, also
+    where this is killed.
+    """
+    if folder.exists():
+        hidden = f".{folder.name.removeprefix('.')}.{uuid.uuid4().hex[:8]}{_REMOVED}"
+        _delete(folder.rename(folder.with_name(hidden)))
+
+
+def _delete(path: Path) -> None:
+    """Delete as much as possible of a file or folder, and warn of the rest."""
+    if path.is_dir():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        with suppress(OSError):
+            path.unlink()
+    if path.exists():
+        _warn_of_left_over(path)
+
+
+@cache  # once for each
+def _warn_of_left_over(path: Path) -> None:
+    _log.warning("%s is no longer needed, but cannot be removed; is a file of it open?", path)
 
 
 def sweep(root: Path, stem: str = "round-") -> list[Path]:
@@ -187,43 +211,75 @@ def sweep(root: Path, stem: str = "round-") -> list[Path]:
     for former in root.glob(f".{stem}*{_REPLACED}"):
         folder = root / former.name.removeprefix(".").removesuffix(_REPLACED)
         if folder.exists():
-            shutil.rmtree(former)
+            remove(former)
         else:
             former.rename(folder)
     incomplete = [path for _, path in _numbered(root, stem) if not (path / STATE).is_file()]
     for path in [*root.glob(".*.partial"), *incomplete]:
-        if path.is_dir():
-            shutil.rmtree(path)
+        if path.is_dir() and not path.name.endswith(_REMOVED):
+            try:
+                remove(path)
+            except OSError:
+                _warn_of_left_over(path)
         else:
-            path.unlink()
+            _delete(path)
     return incomplete
 
 
 class FolderLock:
     """Keeps a second process from writing to a folder, for as long as this one lives.
 
-    Raises `ConfigError` where another process has it. File systems without locks go unguarded.
+    The lock is on the file `LOCK`, opened for writing: only such locks hold between NFS clients.
+    File systems without locks go unguarded.
+
+    Raises `ConfigError` where another process has it, and `OSError` if the file cannot be made.
     """
 
     def __init__(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY)
-        self.release = weakref.finalize(self, os.close, descriptor)
+        file = path.absolute() / LOCK
         try:
-            lock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            while (descriptor := _take(file)) is None:
+                pass
         except BlockingIOError:
-            self.release()
             raise ConfigError(
                 f"another process is writing to the run in {str(path)!r}; wait until it has ended, "
                 f"or choose another folder"
             ) from None
-        except OSError:
-            self.release()
-            raise
+        self.release = weakref.finalize(self, _give_up, file, descriptor, os.getpid())
+
+
+def _take(file: Path) -> int | None:
+    """Open and lock a file; None if its last holder has removed it between the two."""
+    with ExitStack() as unless_taken:
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
+        unless_taken.callback(os.close, descriptor)
+        lock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not _is_named(descriptor, file):
+            return None
+        unless_taken.pop_all()
+    return descriptor
+
+
+def _give_up(file: Path, descriptor: int, holder_pid: int) -> None:
+    with suppress(OSError):  # a file that stays locks nothing
+        if os.getpid() == holder_pid and _is_named(descriptor, file):  # not by a forked process
+            file.unlink()
+    os.close(descriptor)
+
+
+def _is_named(descriptor: int, file: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), file.stat())
+    except FileNotFoundError:
+        return False
 
 
 def is_locked(path: Path) -> bool:
-    """Return whether another process writes to a folder. Nobody is kept from it for the asking."""
-    descriptor = os.open(path, os.O_RDONLY)
+    """Return whether another process writes to a folder, which may be read-only for this one."""
+    try:
+        descriptor = os.open(path / LOCK, os.O_RDONLY)
+    except (FileNotFoundError, PermissionError):
+        return False
     try:
         lock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -233,8 +289,13 @@ def is_locked(path: Path) -> bool:
     return False
 
 
+def is_empty(folder: Path) -> bool:
+    """Return whether a folder has nothing but the file of its lock."""
+    return all(path.name == LOCK for path in folder.iterdir())
+
+
 def lock(descriptor: int, operation: int) -> None:
-    """Lock an open file or folder with `flock`. File systems without locks go unguarded."""
+    """Lock an open file with `flock`. File systems without locks go unguarded."""
     try:
         fcntl.flock(descriptor, operation)
     except OSError as error:

@@ -27,12 +27,12 @@ from gossamer.cluster.export import (
 from gossamer.cluster.folder_settings import settings_in
 from gossamer.cluster.results import FINAL
 from gossamer.cluster.selection import Selection, read_label, select_models, worker_folders_of
-from gossamer.cluster.tensor_file import read_tensors
 from gossamer.config import build_recipe, find_recipe, read_toml
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.checkpoint import VERSIONS
+from gossamer.stored_tensors import StoredTensors
 from gossamer.training.engine import Engine
 
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
@@ -180,7 +180,7 @@ def _merge_folders(folders: Sequence[Path], out: Path) -> None:
 
 def _mean_of_files(files: Sequence[Path]) -> dict[str, Tensor]:
     """Return the mean of float tensors, and the maximum of the others, by name."""
-    states = [dict(read_tensors(file)) for file in files]
+    states = [StoredTensors(file) for file in files]  # one tensor of each in memory at a time
     forms = [{name: (t.shape, t.dtype.is_floating_point) for name, t in s.items()} for s in states]
     mean = {}
     for file, form in zip(files, forms, strict=True):

@@ -21,6 +21,7 @@ from typing import Any
 
 from processes import PATIENCE_S, Cluster, Process
 
+from gossamer.checkpoint_folders import LOCK
 from gossamer.cluster.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.control import Client
 from gossamer.cluster.export import syncer_folder, worker_folder
@@ -309,7 +310,7 @@ class Kills:
 
     def _check_folder(self, root: Path, *, in_order: bool) -> None:
         kind = FOLDERS[root.name.split("-")[0]]
-        names = sorted(path.name for path in root.iterdir() if path.name != OWNER)
+        names = sorted(path.name for path in root.iterdir() if path.name not in (OWNER, LOCK))
         saved = [name for name in names if name.startswith(kind.stem)]
         partial = [name for name in names if name.startswith(".")]
         others = [name for name in names if name not in (*saved, *partial, TAPE)]

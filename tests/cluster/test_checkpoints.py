@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.checkpoint_folders import FolderLock, read_sealed
+from gossamer.checkpoint_folders import LOCK, FolderLock, read_sealed
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
@@ -58,7 +58,7 @@ def flip(path: Path, bit: int) -> None:
 
 
 def names(root: Path) -> list[str]:
-    return sorted(path.name for path in root.iterdir())
+    return sorted(path.name for path in root.iterdir() if path.name != LOCK)
 
 
 @pytest.mark.parametrize("name", ["state.json", "worker.safetensors"])

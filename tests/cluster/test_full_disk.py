@@ -19,6 +19,7 @@ from processes import Cluster
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from gossamer.checkpoint_folders import LOCK
 from gossamer.cluster.checkpoint import OWNER, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import export_averaged
@@ -62,7 +63,7 @@ def trained(job: Job) -> tuple[Engine, Replica, MethodState]:
 
 
 def names(folder: Path) -> list[str]:
-    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
+    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.name != LOCK)
 
 
 def test_a_coordinator_that_cannot_make_its_file_says_so(tmp_path: Path) -> None:

@@ -8,10 +8,9 @@ merged, in folders like `merge-000000012`.
 from __future__ import annotations
 
 import logging
-import shutil
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -29,7 +28,7 @@ from gossamer.checkpoint_folders import (
     sweep,
     written_aside,
 )
-from gossamer.cluster.tensor_file import read_tensors, write_tensors
+from gossamer.cluster.tensor_file import write_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.donation import check_model
 from gossamer.comm.state import (
@@ -47,6 +46,7 @@ from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
+from gossamer.stored_tensors import StoredTensors
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -151,13 +151,13 @@ class Checkpoints:
 
     def _content(
         self, number: int, blank: MethodState
-    ) -> tuple[dict[str, Any], Iterable[tuple[str, Tensor]]]:
+    ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
         """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
-        document, tensors = self._document(number), read_tensors(self._folder(number) / self.file)
+        document, tensors = self._document(number), StoredTensors(self._folder(number) / self.file)
         if not is_unsealed(document):
             return document, tensors
         scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
-        return document | {"state": scalars}, named.items()
+        return document | {"state": scalars}, named
 
     def offer(self) -> Offer:
         """Return the undamaged ones of the newest generation."""
@@ -223,7 +223,8 @@ class Checkpoints:
         if self._is_replaced() or not self.root.is_dir():
             return
         self._found()  # what another release has left incomplete is not ours to remove
-        self._hold()
+        with suppress(OSError):  # the disk is full or read-only: the next checkpoint says so
+            self._hold()
         if self._lock is not None:
             for folder in sweep(self.root, self.stem):
                 self._warn(f"{folder} has no state.json; this checkpoint is removed")
@@ -307,7 +308,7 @@ class WorkerCheckpoints(Checkpoints):
             remove(self._folder(completed))
         kept = self.root / f"abandoned-{later[-1]:06d}"
         check_versions([kept], [SCHEMA_VERSION])
-        shutil.rmtree(kept, ignore_errors=True)
+        remove(kept)
         return self._folder(later[-1]).rename(kept)
 
     def load(self, round_index: int, replica: Replica, blank: MethodState) -> MethodState:
@@ -321,6 +322,8 @@ class WorkerCheckpoints(Checkpoints):
         document, saved = self._content(round_index, blank)
         path = self._folder(round_index) / self.file
         check_model(document.get("model", replica.model), replica.model, str(path))
+        if replica.optimizer is not None:
+            replica.optimizer.load_state_tensors({})  # the saved moments need their room
         others = _read_into(path, saved, places_of(replica, state_tensors(blank)))
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
@@ -339,12 +342,12 @@ class WorkerCheckpoints(Checkpoints):
         rounds = self.numbers()
         if replica.optimizer is None:
             return None
-        if not rounds:  # those in memory are on no tape, so that a replay could not have them
-            replica.optimizer.load_state_tensors({})
+        # Those in memory are on no tape, so that a replay could not have them, and need the room.
+        replica.optimizer.load_state_tensors({})
+        if not rounds:
             return None
         path = self._folder(rounds[-1]) / self.file
-        moments = {n: t for n, t in read_tensors(path) if n.startswith("moments.")}
-        replica.optimizer.load_state_tensors(below("moments.", moments), copy=False)
+        replica.optimizer.load_state_tensors(below("moments.", StoredTensors(path)), copy=False)
         return rounds[-1]
 
 
@@ -409,7 +412,7 @@ def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
     """Fill vectors from the files of their parts. Raises `CheckpointError` as `_read_into` does."""
     missing = sum(vector.numel() for vector in vectors.values())
     for path in files:
-        for key, values in read_tensors(path):
+        for key, values in StoredTensors(path).items():
             name, _, offset = key.partition("@")
             place = vectors[name][int(offset) :][: len(values)] if name in vectors else None
             if place is None or (place.shape, place.dtype) != (values.shape, values.dtype):
@@ -421,20 +424,23 @@ def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
 
 
 def _read_into(
-    path: Path, saved: Iterable[tuple[str, Tensor]], places: dict[str, Tensor]
+    path: Path, saved: Mapping[str, Tensor], places: dict[str, Tensor]
 ) -> dict[str, Tensor]:
     """Copy each tensor of `path` into its place in memory, and return those that have none.
 
     Raises `CheckpointError` where files are damaged or of another model.
     """
     others: dict[str, Tensor] = {}
-    for name, tensor in saved:
+    for name in saved:
         place = places.pop(name, None)
         if place is None:
-            others[name] = tensor
-        elif place.shape != tensor.shape or place.dtype != tensor.dtype:
-            raise CheckpointError(f"{path} is of another model")
+            others[name] = saved[name]
+        elif isinstance(saved, StoredTensors) and saved.fits(name, place):
+            saved.read_into(name, place)
         else:
+            tensor = saved[name]
+            if place.shape != tensor.shape or place.dtype != tensor.dtype:
+                raise CheckpointError(f"{path} is of another model")
             place.copy_(tensor)
     if places:
         raise CheckpointError(f"{path} has no {', '.join(places)}")

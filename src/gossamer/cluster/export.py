@@ -12,13 +12,14 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from gossamer.checkpoint_folders import written_aside
+from gossamer.checkpoint_folders import is_empty, written_aside
 from gossamer.cluster.job import Job
 from gossamer.cluster.selection import select_models
-from gossamer.cluster.tensor_file import read_tensors, storable, write_tensors
+from gossamer.cluster.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.heartbeat import beating_while_written
 from gossamer.mixing.merge import mean_of
+from gossamer.stored_tensors import StoredTensors
 from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
 
@@ -48,8 +49,8 @@ def syncer_folder(run: Path, index: int) -> Path:
 
 def read_vectors(path: Path) -> Vectors:
     """Return a worker's parameters, buffers and counters. Raises `CheckpointError`."""
-    tensors = {name: t for name, t in read_tensors(path) if name in VECTORS}
-    if len(tensors) < len(VECTORS):
+    tensors = StoredTensors(path)
+    if not all(name in tensors for name in VECTORS):
         raise CheckpointError(f"{path} has no {', '.join(n for n in VECTORS if n not in tensors)}")
     return tensors["parameters"], tensors["buffers"], tensors["counters"]
 
@@ -99,7 +100,7 @@ def export_averaged(run: Path, job: Job, out: Path) -> Path:
 
 def check_is_new(out: Path) -> None:
     """Raise `ConfigError` unless `out` is an empty folder, or does not exist."""
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+    if out.exists() and (not out.is_dir() or not is_empty(out)):
         raise ConfigError(f"{out} is not an empty folder; nothing is overwritten, so name another")
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 from typing import Any
 
+from gossamer.checkpoint_folders import remove
 from gossamer.cluster.tensor_file import write_tensors
 from gossamer.cluster.url_copy import UrlCopy
 from gossamer.files import to_json, write_atomically
@@ -35,7 +35,7 @@ def set_results_aside(root: Path | None, model: str, copies: UrlCopy | None) -> 
     names = (model, FINAL, SUMMARY)
     if root is not None:
         aside = root / "superseded"
-        shutil.rmtree(aside, ignore_errors=True)
+        remove(aside)
         aside.mkdir()
         for name in names:
             if (root / name).exists():

@@ -16,19 +16,11 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from gossamer.cluster.wire import raw_bytes
-from gossamer.errors import CheckpointError
+from gossamer.stored_tensors import DTYPE_NAMES, StoredTensors
 
-_NAMES = {
-    torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16",
-    torch.int64: "I64", torch.int32: "I32", torch.int16: "I16", torch.int8: "I8",
-    torch.uint8: "U8", torch.bool: "BOOL", torch.uint16: "U16", torch.uint32: "U32",
-    torch.uint64: "U64", torch.complex64: "C64", torch.float8_e4m3fn: "F8_E4M3",
-    torch.float8_e5m2: "F8_E5M2",
-}  # fmt: skip
 _ALIGNMENT = 8
 _PIECE_BYTES = 4 << 20  # written at a time
 _UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
@@ -39,7 +31,7 @@ CLOSES = ThreadPoolExecutor(1, thread_name_prefix="closes-files")
 
 def storable(tensor: Tensor) -> Tensor:
     """Return a tensor in a type that the format has: itself, or a copy in complex64 or fp32."""
-    if tensor.dtype in _NAMES:
+    if tensor.dtype in DTYPE_NAMES:
         return tensor
     return tensor.to(torch.complex64 if tensor.is_complex() else torch.float32)
 
@@ -53,7 +45,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
     for name, tensor in ordered:
         end = place + tensor.numel() * tensor.element_size()
         header[name] = {
-            "dtype": _NAMES[tensor.dtype],
+            "dtype": DTYPE_NAMES[tensor.dtype],
             "shape": list(tensor.shape),
             "data_offsets": [place, end],
         }
@@ -126,9 +118,4 @@ class Aside:
 
 def read_tensors(path: Path) -> Iterator[tuple[str, Tensor]]:
     """The tensors of a file, one in memory at a time. Raises `CheckpointError`."""
-    try:
-        with safe_open(path, framework="pt") as file:
-            for name in file.keys():  # noqa: SIM118 (no mapping)
-                yield name, file.get_tensor(name)
-    except (OSError, SafetensorError) as error:
-        raise CheckpointError(f"{path} cannot be read: {error}") from None
+    yield from StoredTensors(path).items()

@@ -134,7 +134,7 @@ def moments_of(replica: Replica) -> dict[str, Tensor]:
 
 def below(prefix: str, named: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors whose names begin with a prefix, without it."""
-    return {n.removeprefix(prefix): t for n, t in named.items() if n.startswith(prefix)}
+    return {n.removeprefix(prefix): named[n] for n in named if n.startswith(prefix)}
 
 
 def progress_of(replica: Replica) -> dict[str, Any]:

@@ -333,6 +333,7 @@ def run_comparison(
             tune(comparison, runner)
             runner.carry_out(comparison)
     except ConfigError:
+        lock.release()  # its file would keep the folder
         comparison.discard()
         raise
     finally:

@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import Field
 
-from gossamer.checkpoint_folders import FolderLock, complete
+from gossamer.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.cluster.export import worker_folder
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import Program, SiteProgram
@@ -159,7 +159,8 @@ def carry_out(plan: ProgramPlan) -> dict[str, Any]:
 
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
-    for pattern in (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", "worker-*/log.txt"):
+    written = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", "worker-*/log.txt")
+    for pattern in (*written, LOCK, f"worker-*/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
     for path in (*folder.glob("worker-*"), folder / "certs", folder):

@@ -28,6 +28,7 @@ from torch import Tensor
 from gossamer.checkpoint_folders import (
     FolderLock,
     complete,
+    is_empty,
     newest_whole,
     sweep,
     written_aside,
@@ -402,7 +403,7 @@ def claim_folder(path: Path) -> bool:
     if path.exists() and not path.is_dir():
         raise ConfigError(f"--out {str(path)!r} is a file; give a folder")
     if path.is_dir():
-        if any(path.iterdir()):
+        if not is_empty(path):
             resume = how_to_resume(path)
             more = "" if resume is None else f", or continue the run in it with: {resume}"
             raise ConfigError(

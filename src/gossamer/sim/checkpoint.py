@@ -26,12 +26,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import shutil
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError
-from safetensors.torch import load_file, save_file
+from safetensors.torch import save_file
 from torch import Tensor
 
 from gossamer.checkpoint_folders import (
@@ -66,6 +67,7 @@ from gossamer.sim.flow import Flow
 from gossamer.sim.lifetime import Absence, Lifetime
 from gossamer.sim.post import flow_from_json, flow_to_json, of_earlier_round
 from gossamer.sim.run_state import RunState
+from gossamer.stored_tensors import StoredTensors
 from gossamer.training.devices import host_copy
 
 SCHEMA_VERSION = 4
@@ -107,7 +109,7 @@ class CheckpointWriter:
         check_versions(complete(root).values(), VERSIONS)  # this one replaces or removes them
         folder = folder_of(root, round_index)
         aside = folder.with_name(f".{folder.name}.partial")
-        shutil.rmtree(aside, ignore_errors=True)
+        remove(aside)
         aside.mkdir(parents=True)
         run.post.start_log(round_index)
         flying = [
@@ -242,7 +244,7 @@ class SavedPlace:
     """
 
     time_ns: int
-    tensors: dict[str, Tensor]
+    tensors: Mapping[str, Tensor]
     scalars: dict[str, Any] | None
     absence: Absence | None
     letters: dict[str, Any]
@@ -363,17 +365,15 @@ def _decisive(header: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Tensor]:
-    try:
-        return load_file(path)
-    except (OSError, SafetensorError) as error:
-        raise CheckpointError(f"{path} cannot be read: {error}") from None
+    return dict(StoredTensors(path))
 
 
 def _load_place(folder: Path, document: dict[str, Any], place: str) -> SavedPlace:
     saved = document["places"][place]
-    tensors = _read(folder / f"{_name_of(int(place), is_syncer=saved['syncer'])}.safetensors")
+    name = _name_of(int(place), is_syncer=saved["syncer"])
+    tensors: Mapping[str, Tensor] = StoredTensors(folder / f"{name}.safetensors")  # read when used
     if is_unsealed(document):
-        saved, tensors = upgrade_place(document, saved, tensors)
+        saved, tensors = upgrade_place(document, saved, dict(tensors))
     absence = saved["absence"]
     return SavedPlace(
         time_ns=saved["time_ns"],

@@ -1,0 +1,111 @@
+"""Reading safetensors files without mapping them into memory.
+
+The library's tensors keep their file mapped for as long as they live. NFS cannot remove the folder
+of such a file, and ends the process with SIGBUS if another client has removed it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from gossamer.errors import CheckpointError
+from gossamer.heartbeat import beat
+
+DTYPE_NAMES = {
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+    torch.int64: "I64",
+    torch.int32: "I32",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+    torch.uint16: "U16",
+    torch.uint32: "U32",
+    torch.uint64: "U64",
+    torch.complex64: "C64",
+    torch.float8_e4m3fn: "F8_E4M3",
+    torch.float8_e5m2: "F8_E5M2",
+}
+_DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
+_PIECE_BYTES = 4 << 20  # read at a time
+
+
+class StoredTensors(Mapping[str, Tensor]):
+    """The tensors of a file. Each look-up reads one into new memory; the file is closed in between.
+
+    Raises `CheckpointError`, as do look-ups, if the file cannot be read or has been replaced.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        try:
+            with safe_open(path, framework="numpy"), path.open("rb") as file:  # checks the header
+                header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+                self._start = file.tell()
+                self._identity = _identity(file.fileno())
+        except (OSError, SafetensorError) as error:
+            raise CheckpointError(f"{path} cannot be read: {error}") from None
+        header.pop("__metadata__", None)
+        if unknown := {entry["dtype"] for entry in header.values()} - _DTYPES.keys():
+            raise CheckpointError(f"{path} cannot be read: it has tensors of type {min(unknown)}")
+        self._entries = dict(sorted(header.items()))
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._entries)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._entries
+
+    def __getitem__(self, name: str) -> Tensor:
+        shape, dtype = self._form(name)
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        self.read_into(name, tensor)
+        return tensor
+
+    def _form(self, name: str) -> tuple[torch.Size, torch.dtype]:
+        entry = self._entries[name]
+        return torch.Size(entry["shape"]), _DTYPES[entry["dtype"]]
+
+    def fits(self, name: str, place: Tensor) -> bool:
+        """Return whether a stored tensor has the shape and the type of `place`."""
+        return self._form(name) == (place.shape, place.dtype)
+
+    def read_into(self, name: str, place: Tensor) -> None:
+        """Overwrite a tensor that `fits`, on any device, a few megabytes at a time."""
+        if not place.is_contiguous():
+            place.copy_(self[name])
+            return
+        flat = place.detach().view(-1)
+        count = _PIECE_BYTES // place.element_size()
+        buffer = torch.empty(min(count, len(flat)), dtype=place.dtype, device="cpu")
+        try:
+            with self._path.open("rb") as file:
+                if _identity(file.fileno()) != self._identity:
+                    raise OSError("it has changed while it was read")
+                file.seek(self._start + self._entries[name]["data_offsets"][0])
+                for start in range(0, len(flat), count):
+                    piece = buffer[: len(flat) - start]
+                    if file.readinto(piece.view(torch.uint8).numpy().data) != piece.nbytes:
+                        raise OSError("it ends too early")
+                    flat[start : start + count].copy_(piece)
+                    beat()
+        except OSError as error:
+            raise CheckpointError(f"{self._path} cannot be read: {error}") from None
+
+
+def _identity(descriptor: int) -> tuple[int, int]:
+    about = os.fstat(descriptor)
+    return about.st_size, about.st_mtime_ns
