@@ -54,6 +54,7 @@ from gossamer.commands.help import (
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.shell import gossamer_command
+from gossamer.urls import scrubbed
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -191,6 +192,8 @@ def _notes(error: BaseException) -> list[str]:
 
 
 def _say(line: str, code: int) -> int:
+    for argument in sys.argv[1:]:  # errors quote what was given, also a URL where none belongs
+        line = scrubbed(line, argument)
     sys.stderr.write(line + "\n")
     return code
 

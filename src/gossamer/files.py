@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.urls import without_secrets
 
 SCHEMA_VERSION = 1
 PROGRAM_JSON = "program.json"  # in a run's folder: the launched program, for `launch --resume`
@@ -65,6 +66,6 @@ def refuse_url(path: Path) -> None:
     """Raise `ConfigError` for what was a URL before it was taken for a path."""
     if re.match(r"\w[\w+.-]+:/", str(path)):
         raise ConfigError(
-            f"--out {str(path)!r}: a folder of this machine is needed; only `gossamer worker` and "
-            f"`gossamer.join` take a URL"
+            f"--out {without_secrets(str(path))!r}: a folder of this machine is needed; only "
+            f"`gossamer worker` and `gossamer.join` take a URL"
         )

@@ -9,19 +9,24 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
+from traceback import format_exception
+from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
+from fsspec import AbstractFileSystem, register_implementation
+from fsspec.implementations.memory import MemoryFileSystem
 from loops import fork, wait_until
 from test_checkpoints import save as save_rounds
 from test_join import coordinator
 from torch import nn
 
 import gossamer as gm
-from gossamer.checkpoint_folders import complete, partial_of, seal
+from gossamer.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.cluster import url_copy
 from gossamer.cluster.checkpoint import WorkerCheckpoints
 from gossamer.cluster.url_copy import Home, UrlCopy
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.files import refuse_url
 
 
@@ -78,6 +83,49 @@ def save(tmp_path: Path) -> Save:
     return work
 
 
+class Server(MemoryFileSystem):
+    """A server whose connections can break, and whose errors quote the URL, as some packages do."""
+
+    protocol = "server"
+    is_down = False
+    num_breaks = 0
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self._url, self._breaks_before = url, self.num_breaks
+
+    @staticmethod
+    def _get_kwargs_from_urls(url: str) -> dict[str, str]:
+        return {"url": url}
+
+    @classmethod
+    def _strip_protocol(cls, path: str) -> str:
+        return urlsplit(path).path
+
+    def _check(self) -> None:
+        if self.is_down or self._breaks_before != self.num_breaks:
+            raise ConnectionResetError(f"lost {self._url}")
+
+    def ls(self, *arguments: Any, **options: Any) -> Any:
+        self._check()
+        return super().ls(*arguments, **options)
+
+    def info(self, *arguments: Any, **options: Any) -> Any:
+        self._check()
+        return super().info(*arguments, **options)
+
+    exists = AbstractFileSystem.exists  # which hides errors
+
+
+@pytest.fixture
+def server() -> type[Server]:
+    class Empty(Server):
+        store, pseudo_dirs = {}, [""]
+
+    register_implementation("server", Empty, clobber=True)
+    return Empty
+
+
 def copy_of(folder: Path, url: str, told: list[str]) -> UrlCopy:
     return UrlCopy(Home(folder, url), stem="round-", warn=told.append)
 
@@ -123,20 +171,20 @@ def test_the_last_copy_is_tried_again(
     there, told = tmp_path / "there", list[str]()
     save(1)
     copy = copy_of(tmp_path / "here", f"file://{there}", told)
-    put, faults = copy._system.put_file, [OSError("busy"), OSError("busy")]
+    put, faults = copy._store.put, [RuntimeError("busy"), RuntimeError("busy")]
 
-    def fail_at_first(*arguments: object) -> None:
+    def fail_at_first(path: Path, name: str) -> None:
         if faults:
             raise faults.pop()
-        put(*arguments)
+        put(path, name)
 
-    monkeypatch.setattr(copy._system, "put_file", fail_at_first)
+    monkeypatch.setattr(copy._store, "put", fail_at_first)
     copy_now(copy)
     assert list(complete(there)) == [1] and len(told) == 2
 
 
 def test_a_url_that_fails_is_said_and_ends_nothing(
-    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
     told: list[str] = []
@@ -145,12 +193,95 @@ def test_a_url_that_fails_is_said_and_ends_nothing(
     copy = copy_of(tmp_path / "here", f"file://{tmp_path}/file/below", told)
     copy_now(copy)
     assert len(told) == 1 and "the run goes on" in told[0]
-    gone = copy_of(tmp_path / "here", "memory://x", told)
-    gone._system = None
+    gone = copy_of(tmp_path / "here", "server://host/run", told)
+    server.is_down = True
     gone.bring_back(is_needed=False)
-    assert len(told) == 2 and "cannot read memory://x" in told[1]
+    assert len(told) == 2 and "cannot read server://host/run" in told[1]
     with pytest.raises(CheckpointError, match="start again from the beginning; try again, or"):
         gone.bring_back(is_needed=True)
+
+
+def test_a_broken_connection_is_opened_again(
+    tmp_path: Path, save: Save, server: type[Server]
+) -> None:
+    told: list[str] = []
+    copy = copy_of(tmp_path / "here", "server://host/run", told)
+    save(1)
+    server.num_breaks += 1
+    copy_now(copy)
+    assert "/run/round-000001/state.json" in server.store and told == []
+
+
+def test_a_copy_that_failed_half_way_is_completed(
+    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there, sent = tmp_path / "there", list[str]()
+    copy = copy_of(tmp_path / "here", f"file://{there}", [])
+    put = copy._store.put
+
+    def fail_second(path: Path, name: str) -> None:
+        sent.append(path.name)
+        if len(sent) == 2:
+            raise ConnectionResetError
+        put(path, name)
+
+    monkeypatch.setattr(copy._store, "put", fail_second)
+    save(1)
+    copy_now(copy)
+    assert sent == ["worker.safetensors", "state.json", "state.json"]
+    assert read_sealed(there / "round-000001") == {"generation": 0}
+
+
+def test_a_checkpoint_of_an_unknown_version_stays_at_the_url(
+    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    there, told = tmp_path / "there", list[str]()
+    state = there / "round-000001/state.json"
+    state.parent.mkdir(parents=True)
+    state.write_text('{"schema_version": 99}')
+    copy = copy_of(tmp_path / "here", f"file://{there}", told)
+    with pytest.raises(UnknownVersion):
+        copy.bring_back(is_needed=False)
+    save(1)
+    copy_now(copy)
+    assert state.read_text() == '{"schema_version": 99}' and "has schema 99" in told[0]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "server://me:hunter2@host/run",
+        "server://me:hun@ter%2F2:x@host:22/run",
+        "server://hunter2@host/run",
+        "server://host/run?sp=r&sig=hunter2hunter2",
+    ],
+)
+def test_secrets_in_a_url_are_not_printed_or_stored(
+    url: str, server: type[Server], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    home, told = Home.of(url).below("worker-000", run_id="0"), list[str]()
+    assert urlsplit(home.url).path == "/run/worker-000"
+    copy = UrlCopy(home, stem="round-", warn=told.append)
+    server.is_down = True
+    with pytest.raises(CheckpointError) as unread:
+        copy.bring_back(is_needed=True)
+    copy_now(copy)
+    with pytest.raises(ConfigError) as refused:
+        refuse_url(Path(url))
+    texts = [*told, repr(home), *format_exception(unread.value), str(refused.value)]
+    assert "lost server://" in told[0] and not re.search("hun|ter[2%]", "".join(texts))
+
+
+def test_s3_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    def missing(url: str, **options: Any) -> None:
+        raise ImportError
+
+    monkeypatch.setattr("fsspec.core.url_to_fs", missing)
+    with pytest.raises(ConfigError, match=r"needs s3fs; install it with: .*pip install"):
+        Home.of("s3://bucket/run")
 
 
 def test_a_url_that_does_not_answer_is_told_of(
@@ -174,7 +305,8 @@ def test_a_url_that_does_not_answer_is_told_of(
     ("url", "error"),
     [
         ("nowhere://x", "not known: nowhere"),
-        ("s3://x/y", "Install s3fs"),
+        ("s3://id:se/cret@bucket/run", r"'s3://id:\*\*\*@bucket/run'.*AWS_ACCESS_KEY_ID"),
+        ("ftp://me:secret@127.0.0.1:1/x", r"'ftp://me:\*\*\*@127.0.0.1:1/x' cannot be"),
         ("ftp://127.0.0.1:1/x", "'ftp://127.0.0.1:1/x' cannot be written to: .*refused"),
     ],
 )
