@@ -71,7 +71,7 @@ class TwoWorkers:
         for ahead_s in (0.0, seconds):
             self._ahead_s += ahead_s
             due = self._reports[1] + 2
-            until(lambda due=due: self.losses or self._reports[1] >= due)  # type: ignore[misc]
+            until(lambda due=due: self.losses or self._reports[1] >= due)
 
     def run(self) -> list[int]:
         method = gm.DiLoCo(inner_steps=1)
@@ -105,7 +105,9 @@ def test_work_that_advances_may_outlast_the_deadline(
 
     def piece(*args: Any) -> Any:
         if workers.is_slow_worker() and len(slowed) < NUM_TENSORS:
-            slowed.append(workers.pass_time(6.0))  # type: ignore[func-returns-value]
+            workers.pass_time(6.0)
+            slowed.append(None)
+            assert not workers.losses
         return original(*args)
 
     monkeypatch.setattr(owner, name, piece)

@@ -442,8 +442,9 @@ class WorkerProcess(Process, Worker):
     async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
         """Write a checkpoint, then report its round: listeners count on finding it."""
         assert self._checkpoints is not None
-        work = self.progress.run, "saving a checkpoint", self._checkpoints.write, snapshot
-        await self._written(asyncio.to_thread(*work), snapshot.number)
+        write = self._checkpoints.write
+        writing = asyncio.to_thread(self.progress.run, "saving a checkpoint", write, snapshot)
+        await self._written(writing, snapshot.number)
         self._events("boundary", told)
 
     async def _finish_writing(self) -> None:
