@@ -193,6 +193,9 @@ class Recorder:
     def connected(self) -> tuple[int, ...]:
         return self.present
 
+    def weight(self, worker: int) -> int:
+        return 1
+
 
 def test_the_same_outer_gradient_is_taken_once() -> None:
     """Whoever has not received the model that its last one is in sends it again with the next."""

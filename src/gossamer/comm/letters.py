@@ -214,6 +214,13 @@ async def newest_vector(
         return None
 
 
+async def newest_unencoded(
+    ctx: LetterContext, src: int, kind: str, *, numbers: int, like: Tensor
+) -> Letter | None:
+    """Take the newest letter as `newest_vector` does, of a kind that is sent without a codec."""
+    return await newest_vector(ctx, src, kind, numbers=numbers, like=like, coding=AS_IS)
+
+
 def _check_note(letter: Letter, kind: str, numbers: int, within: range) -> None:
     if len(letter.note) != numbers or not all(number in within for number in letter.note):
         raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")

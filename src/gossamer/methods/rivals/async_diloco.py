@@ -63,7 +63,6 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from gossamer.comm.coding import AS_IS
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.letters import (
     COUNTS,
@@ -72,6 +71,7 @@ from gossamer.comm.letters import (
     Letter,
     LetterContext,
     newest,
+    newest_unencoded,
     newest_vector,
     next_doublings,
     payload_of,
@@ -266,9 +266,7 @@ class AsyncDiLoCo(Method):
         if state.arrivals != LOST and version <= state.arrivals + 1:
             return True
         worker, seen, until_s = letter.src, 0, ctx.now() + ctx.deadline
-        take = partial(
-            newest_vector, ctx, worker, "received", numbers=1, like=state.point, coding=AS_IS
-        )
+        take = partial(newest_unencoded, ctx, worker, "received", numbers=1, like=state.point)
         # On a slow link the answer to an earlier request may have come since.
         if (received := await take()) is None:
             ctx.post(worker, "restore", NOTHING, step=letter.step, traffic=CONTROL)
