@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import shutil
+import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +16,8 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.job import Job
+from gossamer.cluster.journal import Journal
+from gossamer.cluster.tape import Tape
 from gossamer.errors import UnknownVersion
 from gossamer.training.problems import TinyMLP
 
@@ -85,3 +91,35 @@ def test_a_run_folder_is_not_resumed(
     assert cli.run(["train", "--resume", str(run), "--set", "train.rounds=4"]) == 2
     assert "has schema 99" in " ".join(capsys.readouterr().err.split())
     assert content(run) == before
+
+
+@pytest.mark.parametrize(
+    "name", ["coordinator.sqlite", "worker-001/round-000003/state.json", "worker-000/summary.json"]
+)
+def test_a_launched_run_is_not_resumed(
+    tmp_path: Path, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = shutil.copytree(Path(__file__).parent / "stored/dc24eb6f/launch-gossip", tmp_path / "run")
+    if name.endswith(".sqlite"):
+        with closing(sqlite3.connect(run / name)) as store:
+            store.execute("PRAGMA user_version = 99")
+    else:
+        make_later(run / name)
+    before = content(run)
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 2
+    assert "has schema 99" in " ".join(capsys.readouterr().err.split())
+    assert content(run) == before
+
+
+def test_a_worker_adds_nothing_to_its_tape_or_metrics(tmp_path: Path) -> None:
+    (tmp_path / "tape.jsonl").write_text('{"process": {"version": 99}}\nno newline')
+    (tmp_path / "metrics.jsonl").write_text('{"schema_version": 99}\nno newline')
+    before, told = content(tmp_path), list[str]()
+
+    async def take_part() -> None:
+        with Tape(tmp_path / "tape.jsonl", {}, told.append).part({}):
+            Journal(tmp_path, {"worker": 0}, told.append).hear("joined", {"round": 0})
+
+    asyncio.run(take_part())
+    assert ["has schema 99" in line for line in told] == [True, True]
+    assert content(tmp_path) == before

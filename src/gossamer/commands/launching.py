@@ -27,7 +27,7 @@ from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.members.messages import Role
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import sample_lines
-from gossamer.report.run_folder import RunFolder
+from gossamer.report.run_folder import RunFolder, check_folder_version
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
@@ -305,8 +305,12 @@ def first_round(
     where only the folders of further workers have its newest state.
     """
     from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+    from gossamer.cluster.store import check_store_version
     from gossamer.members.seats import Seat, check_none_left_behind, rounds_to_go_on_from
 
+    check_store_version(folder / STORE)  # `clear` removes it
+    for own in (*folder.glob("worker-*"), *folder.glob("syncer-*")):
+        check_folder_version(own)
     places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
     seats = [
