@@ -9,6 +9,7 @@ not write to it. What a receiver gets is its own. The simulator checks both.
 
 from __future__ import annotations
 
+import inspect
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -71,8 +72,12 @@ class MethodState:
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
-    # By a factory, so that a subclass's own field of this name inherits no default.
-    residual: Tensor | None = field(default_factory=lambda: None, metadata={"own": True})
+    residual: Tensor | None = field(default=None, metadata={"own": True})
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if "residual" in inspect.get_annotations(cls) and "residual" not in vars(cls):
+            cls.residual = field()  # the subclass's own field, which inherits no default
 
     def note_rounded(self) -> None:
         """Note that the tensors have come from a donor with fewer bits than that one holds."""

@@ -30,7 +30,7 @@ from gossamer.codec import encoded
 from gossamer.comm.coding import AS_IS, Coding
 from gossamer.comm.context import Context, Outgoing
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic
+from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
@@ -88,10 +88,11 @@ class Mail(Protocol):
         part: int = 0,
         note: tuple[int, ...] = (),
         traffic: Traffic = PAYLOAD,
+        exact: bool = False,
     ) -> None:
-        """Send a letter; see `Letter` and `Outgoing`."""
+        """Send a letter; see `Letter`, `Outgoing` and `traffic_of`."""
         tag = Tag(kind, 0, step=step, part=part)
-        self.dispatch_letter(Outgoing(dst, tag, payload, traffic, note))
+        self.dispatch_letter(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact), note))
 
     @abstractmethod
     def dispatch_letter(self, letter: Outgoing) -> None:

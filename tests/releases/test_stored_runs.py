@@ -1,0 +1,141 @@
+"""Runs that each release has stored go on, and end where that release's uninterrupted ones end."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from released_loop import train
+from safetensors.torch import load_file
+
+from gossamer import cli
+from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.coordinator import Coordinator
+from gossamer.config import load_recipe
+from gossamer.deployment import coordinator_of, job_of
+from gossamer.training.causal_settings import CausalLMSettings
+from gossamer.training.settings import Training
+
+STORED = Path(__file__).parent / "stored"
+RELEASES = sorted(path.name for path in STORED.iterdir() if path.is_dir())
+each_release = pytest.mark.parametrize("release", RELEASES)
+
+
+def copy(release: str, name: str, folder: Path) -> Path:
+    return shutil.copytree(STORED / release / name, folder / name)
+
+
+def expected(release: str, name: str) -> torch.Tensor:
+    return torch.tensor(json.loads((STORED / release / "expected.json").read_text())[name])
+
+
+SIMULATIONS = {(run.parent.name, run.name) for run in STORED.glob("*/train-*")}
+PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the run; today's do not
+
+
+@pytest.mark.parametrize(("release", "name"), sorted(SIMULATIONS - {PAUSED}))
+def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
+    run = copy(release, name, tmp_path)
+    assert cli.run(["train", "--resume", str(run), "--set", "train.rounds=5"]) == 0
+    parameters = load_file(run / "workers.safetensors")["parameters"]
+    torch.testing.assert_close(parameters, expected(release, name))
+    events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
+
+
+def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_path: Path) -> None:
+    run = copy(*PAUSED, tmp_path)
+    (run / "summary.json").unlink()
+    ended = (run / "workers.safetensors").rename(tmp_path / "ended.safetensors")
+    assert cli.run(["train", "--resume", str(run)]) == 0
+    torch.testing.assert_close(load_file(run / "workers.safetensors"), load_file(ended))
+
+
+@each_release
+def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
+    runs = [str(copy(release, run.name, tmp_path)) for run in (STORED / release).glob("*-*")]
+    assert cli.run(["report", *runs]) == 0
+
+
+@pytest.mark.usefixtures("warm_python")
+@each_release
+def test_a_launched_run_goes_on(release: str, tmp_path: Path) -> None:
+    run = copy(release, "launch-gossip", tmp_path)
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
+    parameters = load_file(run / "workers.safetensors")["parameters"]
+    torch.testing.assert_close(parameters, expected(release, "launch-gossip"))
+
+
+@each_release
+def test_learners_and_syncers_get_all_that_they_saved(release: str, tmp_path: Path) -> None:
+    run = copy(release, "launch-decoupled", tmp_path)
+    job = job_of(load_recipe(run / "config.toml"))
+    _, (replica,) = job.build_engine().new_replicas(1)
+    start = replica.parameters.clone()
+    merged = SyncerCheckpoints(run / "syncer-000").load(job.method.init_syncer(replica, 2))
+    assert merged.step > 0 and not torch.equal(merged.point, start)
+    state = WorkerCheckpoints(run / "worker-000").load(3, replica, job.method.init(replica))
+    saved = load_file(run / "worker-000/round-000003/worker.safetensors")
+    assert (state.rounds_completed, replica.steps_completed) == (3, 12)
+    assert torch.equal(replica.parameters, saved["parameters"])
+    assert torch.equal(state.anchor, saved["state.anchor"])
+
+
+@each_release
+def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> None:
+    run = copy(release, "launch-gossip", tmp_path)
+    recipe, store = load_recipe(run / "config.toml"), run / "coordinator.sqlite"
+    coordinator = Coordinator(coordinator_of(recipe, job_of(recipe).configuration, store=store))
+    asyncio.run(coordinator.close())
+    assert coordinator.membership.run_id == WorkerCheckpoints(run / "worker-000").offer().run_id
+    assert [seat.phase for seat in coordinator.membership.seats] == ["finished"] * 2
+
+
+@pytest.mark.usefixtures("warm_python")
+@each_release
+def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
+    run = copy(release, "join", tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    settings = f"--method diloco:inner_steps=2 --workers 1 --rounds 5 --listen {address}".split()
+    store = ["--store", str(run / "coordinator.sqlite")]
+    coordinator = subprocess.Popen(
+        [sys.executable, "-m", "gossamer", "coordinator", *settings, *store]
+    )
+    try:
+        first_step, weights = train(address, str(run))
+    finally:
+        coordinator.kill()
+        coordinator.wait()
+    assert first_step == 6
+    torch.testing.assert_close(weights, expected(release, "join"))
+
+
+def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: Path) -> None:
+    root = copy("dc24eb6f", "launch-gossip", tmp_path) / "worker-000"
+    file = root / "round-000003/worker.safetensors"
+    file.write_bytes(file.read_bytes()[:-1])
+    told: list[str] = []
+    assert WorkerCheckpoints(root, warn=told.append).numbers() == (1, 2)
+    assert len(told) == 1 and f"{file} is damaged" in told[0]
+
+
+def test_a_tape_is_replayed(tmp_path: Path) -> None:
+    assert cli.run(["replay", str(copy("b94ab781", "launch-gossip", tmp_path))]) == 0
+
+
+def test_cached_tokens_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = copy("b94ab781", "cache", tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
+    (file,) = cache.rglob("tokens.bin")
+    before = file.stat().st_mtime_ns
+    settings = CausalLMSettings(data=str(STORED / "b94ab781/text.txt"))
+    assert settings.build(Training(sequence_length=8)).tokens == file.parent
+    assert file.stat().st_mtime_ns == before
