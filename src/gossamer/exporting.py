@@ -299,7 +299,10 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
     elif told is not None and not _has_digests(told.configuration["task"]):
         tables = told.configuration
     else:
-        raise ConfigError(f"{str(run.path)!r} does not tell how to build its model; {advice}")
+        raise ConfigError(
+            f"{str(run.path)!r} does not tell how to build its model; {advice}, or, if programs "
+            f"with `gm.join` have trained it, start them again: they save it in worker-NNN/model"
+        )
     try:
         return _build(tables, run.path)
     except ConfigError as error:
