@@ -169,6 +169,7 @@ def test_a_worker_copies_no_long_payload_in_its_event_loop(
     assert in_loop and not any(in_loop)
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")  # the second worker may go on alone
 def test_a_copy_that_fails_ends_the_worker_with_its_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,10 +24,14 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.copier import Copier, Copy
 from gossamer.cluster.job import Job
 from gossamer.cluster.site_group import GroupSite
 from gossamer.cluster.syncer import SyncerProcess
+from gossamer.cluster.trainer import ProcessProgress
 from gossamer.cluster.worker import WorkerProcess
+from gossamer.comm.context import Outgoing
+from gossamer.comm.tags import Tag
 from gossamer.commands.launching import LaunchPlan, Measurer
 from gossamer.config import load_recipe
 from gossamer.errors import ConfigError, NonFiniteError
@@ -439,3 +443,18 @@ def test_a_loop_of_ones_own_on_the_device(is_default: bool, tmp_path: Path) -> N
     for name, value in on_toy.items():
         assert isinstance(value, ToyTensor)
         assert torch.equal(value.cpu(), on_cpu[name]), name
+
+
+def test_a_long_payload_goes_to_the_device_and_back_in_pieces() -> None:
+    values, progress = torch.arange(9_000_001, dtype=torch.float32), ProcessProgress()
+    copier = Copier(torch.device("toy", 0), progress)
+
+    async def made(copy: Tensor | Copy) -> Tensor:
+        assert isinstance(copy, Copy)
+        return await copy.made(1.0, lambda: asyncio.sleep(0))
+
+    there = asyncio.run(made(copier.incoming(values)))
+    back = asyncio.run(made(copier.outgoing(Outgoing(1, Tag("mix", 0), there))))
+    copier.close()
+    assert isinstance(there, ToyTensor) and back.is_cpu
+    assert torch.equal(back, values)
