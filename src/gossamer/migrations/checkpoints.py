@@ -11,13 +11,19 @@ from safetensors import SafetensorError, safe_open
 from gossamer.errors import CheckpointError
 
 _UNSEALED = "unsealed"  # marks their documents in memory
-_SYNCER_FIELDS = {"run_id": (str, type(None)), "state": dict}
-_WORKER_FIELDS = _SYNCER_FIELDS | {
+_SYNCER_FIELDS: dict[str, Any] = {"run_id": (str, type(None)), "state": dict}
+_WORKER_FIELDS: dict[str, Any] = _SYNCER_FIELDS | {
     "steps_completed": int,
     "samples_completed": int,
     "learning_rate": (int, float),
 }
-_SIMULATION_FIELDS = {"header": dict, "begun": dict, "workers": dict, "round": int, "time_ns": int}
+_SIMULATION_FIELDS: dict[str, Any] = {
+    "header": dict,
+    "begun": dict,
+    "workers": dict,
+    "round": int,
+    "time_ns": int,
+}
 
 
 def read_unsealed(folder: Path, state: bytes) -> dict[str, Any] | None:
@@ -36,7 +42,6 @@ def read_unsealed(folder: Path, state: bytes) -> dict[str, Any] | None:
         return None
     if not document.keys().isdisjoint({"files", "checksum", "generation"}):
         return None
-    fields: dict[str, Any]
     if "header" in document:
         fields, files = _SIMULATION_FIELDS, sorted(folder.glob("*.safetensors"))
     elif "steps_completed" in document:
