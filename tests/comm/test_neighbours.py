@@ -18,7 +18,7 @@ from gossamer.errors import DataRace
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults, Hang, Outage, Partition
+from gossamer.sim.faults import CoordinatorRestart, Faults, Hang, Outage, Partition
 from gossamer.sim.network import Network
 from gossamer.testing import Outcome, run_workers
 
@@ -179,18 +179,23 @@ def test_nobody_waits_longer_than_the_deadline_and_edges_do_not_wait_for_one_ano
 
 
 def test_who_is_rounds_behind_is_refused_at_once_and_catches_up() -> None:
-    """Worker 1 is 10 s late; in its old rounds it waits for nobody."""
+    """Worker 1 is frozen for 10 s, and nobody removes it; in its old rounds it waits for nobody."""
     begun: dict[int, list[float]] = {0: [], 1: []}
 
     async def work(ctx: Context, round_: Round) -> bool:
         begun[ctx.worker].append(ctx.now())
         if ctx.worker == 1 and round_.index == 0:
-            await ctx.train(100)
+            await ctx.train(1)
         mine = torch.full((2,), float(ctx.worker))
         peer = 1 - ctx.worker
         return bool(await mix_neighbours(ctx, round_, "mix", mine, [(peer, 0.5)]))
 
-    outcome = run_workers(2, work, num_rounds=9, network=Network(deadline=3.0, latency="10ms"))
+    faults = Faults(
+        hangs=[Hang(worker=1, start=0.05, duration=9.9)],
+        coordinator_restarts=[CoordinatorRestart(start=0.01, duration=20)],
+    )
+    network = Network(deadline=3.0, latency="10ms")
+    outcome = run_workers(2, work, num_rounds=9, network=network, faults=faults)
     assert begun[0][3] == pytest.approx(9, abs=0.01)  # three rounds without the other
     late = begun[1][1:4]
     assert max(late) - min(late) < 0.2  # refused three times
