@@ -6,14 +6,18 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from processes import PATIENCE_S, Cluster
 from programs import make_job
+from test_join import coordinator, own_worker
 
 from gossamer import cli
 from gossamer.cluster.results import read_summary
+from gossamer.errors import RunFailed
+from gossamer.methods import GASLoC
 from gossamer.report.outcomes import row_of
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.simulate import simulate
@@ -111,3 +115,20 @@ def test_workers_and_coordinator_of_a_run_that_never_mixed_exit_with_3(
     for out, err in told:
         assert CAUSE in json.loads(out)["failure"] and CAUSE in err.splitlines()[-1]
     assert len(list(folder.glob("run/worker-*/final.safetensors"))) == 2
+
+
+def test_own_loops_that_never_mixed_write_their_results_and_raise(tmp_path: Path) -> None:
+    """Each refuses the other's values, as no norm is within so narrow a bound of its own."""
+    method = GASLoC(inner_steps=2, norm_ratio_max=1 + 1e-12)
+    with (
+        coordinator(tmp_path, method, workers=2, rounds=3) as address,
+        ThreadPoolExecutor(2) as threads,
+        pytest.warns(UserWarning),  # of each refusal and failure
+    ):
+        loops = [
+            threads.submit(own_worker, address, method, lambda: 9, worker=w, folder=tmp_path)
+            for w in range(2)
+        ]
+        errors = [loop.exception(PATIENCE_S) for loop in loops]
+    assert any(isinstance(error, RunFailed) and CAUSE in str(error) for error in errors), errors
+    assert len(list(tmp_path.glob("worker-*/summary.json"))) == 2

@@ -27,7 +27,7 @@ from gossamer.comm.segments import (
 from gossamer.errors import CollectiveFailed, DataRace
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults import CoordinatorRestart, Faults, Hang
 from gossamer.sim.network import Network
 from gossamer.testing import run_workers
 
@@ -422,14 +422,14 @@ def test_a_worker_that_comes_too_late_is_left_out_and_owns_its_vector_again() ->
     """The others go on without it; it may write at once, though its chunks are still on their way.
 
     Chunks of 8 kB take 16 s at 1 kB/s where two leave at once, the deadline is 20 s, and worker 2
-    comes after 100 s.
+    is frozen for 100 s, in which no coordinator removes it.
     """
     values = inputs(3, 3000)
 
     async def work(ctx: Context, round_: Round) -> tuple[tuple[int, ...], Tensor]:
         mine = values[ctx.worker].clone()
         if ctx.worker == 2:
-            await ctx.train(200)
+            await ctx.train(1)
         survivors = await average_survivors(ctx, round_, "mix", mine)
         kept = mine.clone()
         mine.zero_()
@@ -437,7 +437,11 @@ def test_a_worker_that_comes_too_late_is_left_out_and_owns_its_vector_again() ->
         return survivors, kept
 
     network = Network(bandwidth=1000.0, deadline=20.0, latency="10ms")
-    outcome = run_workers(3, work, network=network, timing=Timing(step_time=0.5))
+    faults = Faults(
+        hangs=[Hang(worker=2, start=0.25, duration=100)],
+        coordinator_restarts=[CoordinatorRestart(start=0.1, duration=120)],
+    )
+    outcome = run_workers(3, work, network=network, timing=Timing(step_time=0.5), faults=faults)
     assert [survivors for survivors, _ in outcome.results.values()] == [(0, 1), (0, 1), (2,)]
     mixed = torch.stack([kept for _, kept in outcome.results.values()])
     assert torch.equal(mixed[2], values[2])
