@@ -104,6 +104,7 @@ class GrpcTransport(Transport, Mail):
         self._server: aio.Server | None = None
         self._lookout: asyncio.Task[None] | None = None
         self._silent_since: dict[int, float] = {}  # wanted, and without a connection
+        self._sent_to: set[int] = set()  # by transfers that have ended since the last look
         self._closed = False
 
     # ------------------------------------------------------------------------------ start and end
@@ -169,6 +170,8 @@ class GrpcTransport(Transport, Mail):
         while True:
             await asyncio.sleep(keepalive_s / 8)
             sent_to = {s.header.receiver for s in self._sendings if not s.is_done}
+            sent_to |= {worker for worker in self._sent_to if not self.inbox.is_lost(worker)}
+            self._sent_to.clear()
             for worker in sorted({*self.inbox.awaited, *sent_to, *self._silent_since}):
                 if self._peer(worker).is_connected():
                     self._silent_since.pop(worker, None)
@@ -306,6 +309,7 @@ class GrpcTransport(Transport, Mail):
 
     def _forget(self, sending: Sending) -> None:
         self._sendings.pop(sending, None)
+        self._sent_to.add(sending.header.receiver)  # it fails as soon as the connection is lost
 
     def _spawn(self, work: Any) -> None:
         self._keep_until_done(asyncio.get_running_loop().create_task(work))
