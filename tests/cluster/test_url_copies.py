@@ -114,6 +114,10 @@ class Server(MemoryFileSystem):
         self._check()
         return super().info(*arguments, **options)
 
+    def put_file(self, *arguments: Any, **options: Any) -> Any:
+        self._check()
+        return super().put_file(*arguments, **options)
+
     exists = AbstractFileSystem.exists  # which hides errors
 
 
@@ -202,8 +206,9 @@ def test_a_url_that_fails_is_said_and_ends_nothing(
 
 
 def test_a_broken_connection_is_opened_again(
-    tmp_path: Path, save: Save, server: type[Server]
+    tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
     told: list[str] = []
     copy = copy_of(tmp_path / "here", "server://host/run", told)
     save(1)
