@@ -149,6 +149,7 @@ def test_a_resumed_syncer_tells_of_what_it_has_merged_for_another() -> None:
         now=lambda: 0.0, poll=lambda *_: None, arrived=tuple,
         mail=mock.AsyncMock(side_effect=Interrupted),
     )  # fmt: skip
+    ctx.compute = mock.AsyncMock(side_effect=lambda work, *args: work(*args))
     with pytest.raises(Interrupted):
         asyncio.run(method.run_syncer(ctx, state))
     told = [call.kwargs["part"] for call in ctx.post.call_args_list if call.args[1] == "update"]
