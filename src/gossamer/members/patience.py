@@ -76,6 +76,7 @@ class Patience:
             yield
             return
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def ask() -> None:
             nonlocal timer
