@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from gossamer.cluster.connections import ProcessLink
     from gossamer.cluster.process import Events, Process
     from gossamer.config import Recipe
-    from gossamer.members.messages import Role
+    from gossamer.members.messages import Role, Status
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"
 
@@ -172,6 +172,11 @@ def coordinator(
     status = asyncio.run(work())
     if json:
         print_json(status.model_dump(mode="json"))
+    _report_end(status, store, begin_again=begin_again)
+
+
+def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
+    """Say how a coordinator's run has ended. Raises `Interrupted` or `RunFailed` if not well."""
     if status.phase != "ended":
         but = " without --begin-again" if begin_again else ""
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
