@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
 import json
 import logging
 import os
 import shutil
-import uuid
 import weakref
 import zlib
 from collections.abc import Collection, Iterator, Mapping
@@ -183,8 +183,9 @@ def remove(folder: Path) -> None:
     where this is killed.
     """
     if folder.exists():
-        hidden = f".{folder.name.removeprefix('.')}.{uuid.uuid4().hex[:8]}{_REMOVED}"
-        _delete(folder.rename(folder.with_name(hidden)))
+        name = folder.name.removeprefix(".")
+        hidden = (folder.with_name(f".{name}.{n}{_REMOVED}") for n in itertools.count())
+        _delete(folder.rename(next(path for path in hidden if not path.exists())))
 
 
 def _delete(path: Path) -> None:
