@@ -101,6 +101,7 @@ def test_the_runs_of_a_lost_node_start_again(tmp_path: Path, environment: dict[s
         finally:
             spread.terminate()
             spread.wait()
+    assert log.read_text().count("training on cpu (PyTorch finds no GPU)") == 1
     alone = subprocess.run(command, cwd=tmp_path, capture_output=True, check=True)
     assert json.loads(alone.stdout) == json.loads((tmp_path / "spread.json").read_text())
 

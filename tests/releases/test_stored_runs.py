@@ -127,8 +127,9 @@ def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: 
     assert len(told) == 1 and f"{file} is damaged" in told[0]
 
 
-def test_a_tape_is_replayed(tmp_path: Path) -> None:
+def test_a_tape_is_replayed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["replay", str(copy("b94ab781", "launch-gossip", tmp_path))]) == 0
+    assert "training on cpu (PyTorch finds no GPU)" in capsys.readouterr().err
 
 
 def test_cached_tokens_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,6 +47,16 @@ def test_results_are_shown_without_running_anything(
     assert not file.exists()
 
 
+def test_auto_says_once_which_device_it_took(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.reproduce.findings.carry_out", lambda *given: None)  # hours
+    words = ["reproduce", "gasloc/many-steps", "--results", str(tmp_path / "none.jsonl")]
+    for more, times in (([], 1), (["--show"], 0), (["--set", "train.device=cpu"], 0)):
+        assert cli.run([*words, *more]) == 0
+        assert capsys.readouterr().err.count("training on cpu (PyTorch finds no GPU)") == times
+
+
 def test_a_paper_stands_for_all_its_tables() -> None:
     assert {table.name for table in find_tables("gasloc")} == {
         name for name in TABLES if name.startswith("gasloc/")

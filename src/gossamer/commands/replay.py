@@ -162,6 +162,7 @@ def _replay(
     """Repeat the run, and return its summary."""
     import torch
 
+    from gossamer.commands.running import device_note
     from gossamer.deployment import job_of
     from gossamer.measure.replicas import average, measure_replicas
     from gossamer.replay.conductor import Replay
@@ -170,6 +171,8 @@ def _replay(
     from gossamer.training.devices import numerics_of
 
     torch.set_num_threads(recipe.run.threads or parts[-1].process["machine"]["threads"])
+    if (note := device_note(recipe)) is not None:
+        print_note(note)
     folder = None if out is None else RunFolder.create(out, recipe)
     job = job_of(recipe)
     outcomes = Replay(parts, job, until=until).run()

@@ -14,6 +14,7 @@ from gossamer.commands.cells import print_findings, usable_cores
 from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
 
 if TYPE_CHECKING:
+    from gossamer.config import Recipe
     from gossamer.reproduce.findings import PublishedTable
 
 RESULTS = Path("runs") / "reproduce.jsonl"
@@ -69,11 +70,18 @@ def reproduce(
 
         gossamer reproduce gasloc/many-steps --results losses.jsonl --show
     """
-    from gossamer.commands.running import stopping_on_signals
+    from gossamer.commands.running import device_note, stopping_on_signals
     from gossamer.reproduce.catalogue import TABLES, find_tables
     from gossamer.reproduce.findings import Findings, Order
     from gossamer.reproduce.tuned import Results
     from gossamer.sim.listener import StopFlag
+
+    said: set[str] = set()
+
+    def tell_device(trained: Recipe) -> None:
+        if (note := device_note(trained)) is not None and note not in said:
+            said.add(note)
+            print_note(note)
 
     planned = _planned_tables()
     known = TABLES | planned
@@ -89,7 +97,14 @@ def reproduce(
         is_planned = tables[0].name in planned
         with nullcontext(StopFlag()) if is_planned else stopping_on_signals() as stop:
             order = Order(
-                Results(results), recipe, changes or (), together, stop, Pace().show, show
+                Results(results),
+                recipe,
+                changes or (),
+                together,
+                stop,
+                Pace().show,
+                show,
+                starting=tell_device,
             )
             for one in tables:
                 if not show:

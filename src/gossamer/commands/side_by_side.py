@@ -26,7 +26,7 @@ from rich.console import Console
 
 from gossamer.checkpoint_folders import written_aside
 from gossamer.commands.options import print_note
-from gossamer.commands.running import carry_out
+from gossamer.commands.running import carry_out, device_note
 from gossamer.commands.stopping import leave_signals_to_parent, signals_held_back
 from gossamer.config import Recipe, build_recipe, dump_recipe
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
@@ -174,16 +174,20 @@ class Runner:
                 )
                 waiting[reference] = entry
             num_done = 0
+            said: set[str | None] = {None}
             while waiting and not self.stop.requested:
                 for reference in ray.wait(list(waiting), timeout=_LOOK_S)[0]:
                     entry = waiting.pop(reference)
                     try:
-                        files = ray.get(reference)
+                        files, note = ray.get(reference)
                     except ray.exceptions.RayError as error:
                         cause = getattr(error, "cause", None) or error
                         raise RunFailed(
                             f"{entry.name}: {cause}; continue with: {self.again}"
                         ) from None
+                    if note not in said:
+                        said.add(note)
+                        print_note(note)
                     _put(comparison.folder_of(entry), files)
                     num_done += 1
                     print_note(_result_of(comparison, entry, num_done, len(left)))
@@ -345,10 +349,13 @@ def _run_in_process(path: Path, entry: ComparedRun, again: str) -> bool:
     return False
 
 
-def carry_out_elsewhere(name: str, recipe: str, is_plan: bool = False) -> dict[str, bytes]:
+def carry_out_elsewhere(
+    name: str, recipe: str, is_plan: bool = False
+) -> tuple[dict[str, bytes], str | None]:
     """Carry out a recipe on a node that does not have the comparison's folder.
 
-    Returns the files of the run by their paths in its folder.
+    Returns the files of the run by their paths in its folder, and the line that says which device
+    "auto" took on that node.
     """
     plan = _prepared(build_recipe(tomllib.loads(recipe), base=Path.cwd()), is_plan=is_plan)
     with tempfile.TemporaryDirectory(prefix="gossamer-") as place:
@@ -356,7 +363,8 @@ def carry_out_elsewhere(name: str, recipe: str, is_plan: bool = False) -> dict[s
         with Display(1, Console(quiet=True)) as display:
             _carry_out(plan, folder, name, display, StopFlag())
         files = (path for path in sorted(folder.path.rglob("*")) if path.is_file())
-        return {str(path.relative_to(folder.path)): path.read_bytes() for path in files}
+        contents = {str(path.relative_to(folder.path)): path.read_bytes() for path in files}
+    return contents, device_note(plan.recipe)
 
 
 def _put(folder: RunFolder, files: dict[str, Any]) -> None:

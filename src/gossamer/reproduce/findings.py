@@ -54,6 +54,7 @@ class Order:
         num_together: runs that share a pass.
         progress: hears how far a comparison is.
         only_show: run nothing in a tuned comparison, and show what there is.
+        starting: hears the recipe of a tuned comparison that has runs left, before the first.
     """
 
     results: Results
@@ -63,6 +64,7 @@ class Order:
     stop: StopFlag = field(default_factory=StopFlag)
     progress: Progress | None = None
     only_show: bool = False
+    starting: Callable[[Recipe], None] = lambda recipe: None
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,8 @@ class Contest:
         """Return a table for each setting, with what is missing carried out first."""
         found = []
         for comparison, setting in zip(self.comparisons(order), self.settings, strict=True):
-            if not order.only_show:
+            if not order.only_show and comparison.ready():
+                order.starting(comparison.recipe)
                 carry_out(comparison, order.num_together, order.stop, order.progress)
             title = f"{setting.title}, {comparison.recipe.train.rounds} rounds"
             found.append(findings_of(comparison, title, setting.published))
