@@ -190,6 +190,7 @@ class WorkerProcess(Process, Worker):
             counters, busy = self._transport.counters, progress.busy_with()
             if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
+                progress.count_letter_wait()
             standing = Standing(
                 round_started=progress.round_started,
                 rounds_completed=progress.rounds_completed,

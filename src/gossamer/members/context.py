@@ -427,7 +427,10 @@ class WorkerContext(Outlet, Mail):
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         # Without a timeout a worker listens in the background, and is not idle; a syncer is.
         waits = timeout is not None or self.worker in self.syncers
-        with self.progress.during("waits") if waits else nullcontext():
+        with (
+            self.progress.during("waits") if waits else nullcontext(),
+            nullcontext() if timeout is None else self.progress.waiting_for_letter(),
+        ):
             work = self._carrier.mail(seen, timeout)
             # Two tasks of a worker may listen, of which one does so for ever.
             key = ("mail",) if timeout is None else ("mail", "timed")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -33,6 +35,7 @@ class Progress(Activity):
         self.in_vain_s: dict[tuple[int, int], float] = {}
         self.blame: Blame | None = None  # in this round
         self._moved = 0
+        self._letter_waits = 0
 
     def count(self) -> None:
         """Count progress of the communication, except during training: that may hang meanwhile."""
@@ -42,6 +45,20 @@ class Progress(Activity):
         """Count the bytes that have moved so far, as a transfer may take longer than a lease."""
         before, self._moved = self._moved, total // PROGRESS_BYTES
         if self._moved > before:
+            self.count()
+
+    @contextmanager
+    def waiting_for_letter(self) -> Iterator[None]:
+        """Count a wait for a letter as under way; it has a time limit of its own."""
+        self._letter_waits += 1
+        try:
+            yield
+        finally:
+            self._letter_waits -= 1
+
+    def count_letter_wait(self) -> None:
+        """Count such a wait as progress: it holds up no other worker, and so is no hang."""
+        if self._letter_waits:
             self.count()
 
     def note_in_vain(self, src: int, tag: Tag, waited_s: float) -> None:

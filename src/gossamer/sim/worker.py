@@ -101,6 +101,7 @@ class SimWorker(Worker):
         """Return a report of this moment."""
         progress, unreached = self.progress, self._transport.unreached
         progress.counter += self._trains
+        progress.count_letter_wait()
         progress.count_bytes(self._run.network.bytes_moved(self.place))
         for warning in self._newly_cut_off(unreached):
             self._run.emit("warning", {"message": warning})
