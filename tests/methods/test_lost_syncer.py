@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from dataclasses import fields
 from typing import Any
@@ -115,14 +116,14 @@ def test_the_tokens_of_learners_that_have_left_still_count() -> None:
     assert 0 <= lost.summary["samples"] - kept.summary["samples"] <= 6 * TinyMLP().units_per_batch
 
 
-def spoilt(method: Method, faults: Faults, *, deadline: str) -> list[str]:
+def spoilt(method: Method, faults: Faults, *, deadline: str, rounds: int = 12) -> list[str]:
     """Return the causes for which workers call their results spoilt."""
     heard = Warnings()
     simulate(
         method=method,
         task=TinyMLP(),
         workers=WORKERS,
-        rounds=12,
+        rounds=rounds,
         network=Network(bandwidth="10Gbit/s", deadline=deadline),
         timing=Timing(step_time=1.0),
         faults=faults,
@@ -155,3 +156,65 @@ def test_a_run_is_spoilt_if_it_ends_without_merges(method: Method, syncer: int) 
 def test_a_run_is_sound_while_another_syncer_stands_in() -> None:
     gone = Faults(crashes=[CrashAt(worker=WORKERS, start=CRASH_S)])
     assert not spoilt(DecoupledDiLoCo(inner_steps=4, **COPIES), gone, deadline="10s")
+
+
+@pytest.mark.parametrize("method", [AsyncDiLoCo(inner_steps=4), DecoupledDiLoCo(inner_steps=4)])
+def test_a_run_of_one_round_is_spoilt_if_nothing_was_merged(method: Method) -> None:
+    gone = Faults(crashes=[CrashAt(worker=WORKERS, start=0.5)])
+    cut = Faults(outages=[Outage(worker=WORKERS, start=0.5, duration=1e6)])
+    for faults in (gone, cut):
+        assert len(spoilt(method, faults, deadline="10s", rounds=1)) == WORKERS
+    assert not spoilt(method, Faults(), deadline="10s", rounds=1)
+
+
+@pytest.mark.parametrize(
+    ("faults", "is_spoilt"),
+    [
+        (Faults(crashes=[CrashAt(worker=WORKERS, start=9.5)]), True),
+        (Faults(crashes=[CrashAt(worker=WORKERS, start=46.5)]), True),
+        (Faults(outages=[Outage(worker=WORKERS, start=9.5, duration=1e6)]), True),
+        (Faults(crashes=[CrashAt(worker=WORKERS, start=9.5, return_after=20)]), False),
+    ],
+)
+def test_a_run_by_tokens_ends_without_its_syncer(faults: Faults, is_spoilt: bool) -> None:
+    class Bounded(DecoupledDiLoCo):
+        async def run(self, ctx: Context, state: MethodState) -> None:
+            async with asyncio.timeout(100):
+                await super().run(ctx, state)
+
+    heard, tokens = Warnings(), WORKERS * 48 * TinyMLP().units_per_batch
+    result = simulate(
+        method=Bounded(inner_steps=4),
+        task=TinyMLP(),
+        training=Training(workers=WORKERS, rounds=12, tokens=tokens),
+        network=Network(bandwidth="10Gbit/s", deadline="10s"),
+        timing=Timing(step_time=1.0),
+        faults=faults,
+        numerics="none",
+        listener=heard,
+    )
+    assert sum("waits for a syncer's count" in line for line in heard.said) == WORKERS
+    assert sum("without a merge" in line for line in heard.said) == WORKERS * is_spoilt
+    assert tokens <= result.summary["samples"] <= 1.3 * tokens
+
+
+def test_a_worker_that_waits_for_a_slow_server_keeps_its_place() -> None:
+    class Slow(AsyncDiLoCo):
+        async def _answer(self, ctx: Any, *more: Any) -> None:
+            seen, until_s = 0, ctx.now() + 55
+            while ctx.now() < until_s:
+                seen = await ctx.mail(seen, until_s - ctx.now())
+            await super()._answer(ctx, *more)
+
+    result = simulate(
+        method=Slow(inner_steps=4),
+        task=TinyMLP(),
+        workers=WORKERS,
+        rounds=8,
+        network=Network(bandwidth="10Gbit/s", deadline="10s"),
+        timing=Timing(step_time=1.0, speeds=(1.0, 0.3)),
+        numerics="none",
+    )
+    assert result.summary["time_s"] > 8 * 30  # waits of more than two deadlines
+    assert not [event for event in result.history if event["kind"] == "lost"]
+    assert result.workers == (0, 1)

@@ -111,20 +111,27 @@ class MergeWatch:
         if self._steps > before.steps:  # several that are taken at once say nothing of the pace
             self._last[syncers] = _Merge(self._steps, now_s, now_s - before.time_s)
 
-    def check(self, syncers: tuple[int, ...]) -> None:
-        """After the last round: spoil the result if merges of these syncers have ceased."""
+    def check(self, syncers: tuple[int, ...], *, has_merge: bool) -> None:
+        """After the last round: spoil the result if merges of these syncers have ceased.
+
+        Args:
+            has_merge: the learner's values include any merge, also from before this process.
+        """
         ctx, last = self._ctx, self._last.get(syncers, self._first)
         rounds, passed_s = (
             (self._steps - last.steps) // self._steps_per_round,
             ctx.now() - last.time_s,
         )
-        if rounds < _ROUNDS_WITHOUT_SYNCER:
+        is_unmerged = self._steps > 0 and not has_merge
+        if rounds < _ROUNDS_WITHOUT_SYNCER and not is_unmerged:
             return
         if not set(syncers) & set(ctx.present_syncers()):
             cause = "it is away"
         # On a slow link all merges may take longer than the deadline.
         elif rounds > _ROUNDS_UNMERGED and passed_s > max(ctx.deadline, 3 * last.took_s):
             cause = "the link to it is broken or too slow"
+        elif is_unmerged:
+            cause = "the run was too short for one, or the link to it is broken or too slow"
         else:
             return
         ctx.spoil(

@@ -3,7 +3,8 @@
 With `[train] tokens` a run ends when its learners have trained on so many tokens together, however
 many learners there are and however many steps each does. Learners tell the syncers after each step
 what they have trained on since they came; each syncer adds that up, and tells the sum to all.
-Learners do not wait for the sum: one that receives it late trains a little longer.
+Learners do not wait for the sum: one that receives it late trains a little longer. One that
+hears none for long estimates it, so that its rounds end, and it can be saved and stopped.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from gossamer.comm.letters import NOTHING, LetterContext, newest
 from gossamer.comm.traffic import CONTROL
 
 _LEFT = "left"  # under which a count has the tokens of learners that are gone
+_ROUNDS_UNTOLD = 2  # before a learner estimates the sum: a step may take longer than the deadline
 
 
 class SharedRounds:
@@ -20,32 +22,67 @@ class SharedRounds:
     Args:
         tokens: of the whole run.
         trained: on by all learners together, as was heard before.
-        told: own tokens and steps, as this learner has told them since it came; kept up to date.
+        told: own tokens and steps, as this learner has told them since it came; then its tokens,
+            steps and milliseconds when the last sum came. Kept up to date.
+        inner_steps: H.
     """
 
-    def __init__(self, ctx: LetterContext, tokens: float, trained: int, told: list[int]) -> None:
+    def __init__(
+        self, ctx: LetterContext, tokens: float, trained: int, told: list[int], inner_steps: int
+    ) -> None:
         self._ctx, self._tokens, self.trained = ctx, tokens, trained
-        self._told = told
+        self._told, self._inner_steps = told, inner_steps
+        if not told[2:]:
+            self._note_heard()
         self._place_schedule()
 
     def add(self, tokens: int) -> None:
         """Tell of a step on so many tokens, and hear what all have done."""
         ctx = self._ctx
-        self._told[:] = own, steps = self._told[0] + tokens, self._told[1] + 1
+        self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + 1
         for syncer in ctx.syncers:
             ctx.post(syncer, "trained", NOTHING, step=steps, note=(own,), traffic=CONTROL)
             told = newest(ctx, syncer, "total", numbers=1)
             if told is not None:
                 self.trained = max(self.trained, told.note[0])
+                self._note_heard()
+        if self._estimate() > self.trained:
+            ctx.warn_once(
+                "untold",
+                f"worker {ctx.worker} waits for a syncer's count of the run's tokens since more "
+                f"than {ctx.deadline:g} s: the syncer is away, or the link to it is broken. Until "
+                f"it comes, the worker takes all others to train as much as it does",
+            )
         self._place_schedule()
+
+    def _note_heard(self) -> None:
+        self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
+
+    def _estimate(self) -> int:
+        """Return the tokens of all: as heard, plus the planned learners' since, if that is long."""
+        ctx = self._ctx
+        own, steps, own_then, steps_then, then_ms = self._told
+        is_long = steps - steps_then >= _ROUNDS_UNTOLD * self._inner_steps
+        if is_long and ctx.now() - then_ms / 1000 > ctx.deadline:
+            return self.trained + (own - own_then) * ctx.num_workers
+        return self.trained
 
     def _place_schedule(self) -> None:
         """Let the learning rate follow the run: own steps say nothing of when it ends."""
-        self._ctx.replica.share_of_run = min(1.0, self.trained / self._tokens)
+        self._ctx.replica.share_of_run = min(1.0, self._estimate() / self._tokens)
 
     def is_over(self, round_index: int) -> bool:
         """Return whether all have done their part of a round and of those before it."""
-        return self.trained * self._ctx.num_rounds >= (round_index + 1) * self._tokens
+        return self._estimate() * self._ctx.num_rounds >= (round_index + 1) * self._tokens
+
+    def check(self) -> None:
+        """After the last round: spoil the result if the run has ended by an estimate."""
+        if self.trained < self._tokens <= self._estimate():
+            self._ctx.spoil(
+                f"worker {self._ctx.worker} has ended without a merge or a count of tokens from a "
+                f"syncer after {self.trained} of {self._tokens:g} tokens: the syncer is away, or "
+                f"the link to it is broken. Resume the run with its syncers and more rounds"
+            )
 
 
 class Tally:

@@ -321,8 +321,7 @@ class DecoupledDiLoCo(Method):
                     async with learner.lock:  # an answer that was begun is sent
                         host.cancel()
                 learner.unmerged.end_round(round_.index)
-            for syncers in dict.fromkeys(map(learner.syncers_of, learner.fragments)):
-                learner.merges.check(syncers)
+            learner.check_result()
             kept = "pending"
         finally:
             ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
@@ -532,7 +531,9 @@ class _Learner:
         self.merges = MergeWatch(ctx, method.inner_steps)
         self.shared: SharedRounds | None = None
         if ctx.tokens is not None:
-            self.shared = SharedRounds(ctx, ctx.tokens, state.trained, state.told)
+            self.shared = SharedRounds(
+                ctx, ctx.tokens, state.trained, state.told, method.inner_steps
+            )
 
     def syncers_of(self, part: Fragment) -> tuple[int, ...]:
         """Return the syncers that can merge a fragment."""
@@ -540,6 +541,14 @@ class _Learner:
         if self.method.syncers_divide == "learners":
             return syncers
         return (syncers[part.index % len(syncers)],)
+
+    def check_result(self) -> None:
+        """After the last round: spoil the result if merges have ceased, or never began."""
+        if self.shared is not None:
+            self.shared.check()
+        has_merge = bool((self.state.versions > 0).any())
+        for syncers in dict.fromkeys(map(self.syncers_of, self.fragments)):
+            self.merges.check(syncers, has_merge=has_merge)
 
     async def train(self, round_index: int) -> None:
         """Do a round's steps: H, or until all learners have done their part of the run's tokens."""

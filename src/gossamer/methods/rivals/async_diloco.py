@@ -191,7 +191,7 @@ class AsyncDiLoCo(Method):
             merges.step()
             if await self._receive(ctx, state):
                 merges.merged(ctx.syncers)
-        merges.check(ctx.syncers)
+        merges.check(ctx.syncers, has_merge=state.version > 0)
 
     async def _receive(self, ctx: LetterContext, state: AsyncWorkerState) -> bool:
         """Wait for the server's answer, and return whether it came; training goes on without it.
