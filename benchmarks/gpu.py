@@ -268,7 +268,10 @@ def run_commands(folder: Path, device: str) -> dict[str, str]:
     """Run `COMMANDS` in a folder, and return the last output of those that fail."""
     recipes = {
         "plain.toml": RECIPE.format(device=device, method="diloco", steps=1),
-        "merged.toml": RECIPE.format(device=device, method="decoupled_diloco", steps=4),
+        # Learners that did not wait might end so short a run before its first merge.
+        "merged.toml": RECIPE.format(device=device, method="decoupled_diloco", steps=4).replace(
+            "[method]", "[method]\nwaits = true"
+        ),
     }
     for name, text in recipes.items():
         (folder / name).write_text(text, encoding="utf-8")

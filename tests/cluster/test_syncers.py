@@ -290,8 +290,9 @@ threads = 1
 def test_launch_starts_the_syncer_with_its_certificate_and_counts_what_it_sends(
     tmp_path: Path,
 ) -> None:
-    # rounds enough for a merge: how many there are in that time is the machine's affair
-    (tmp_path / "my.toml").write_text(RECIPE.replace("rounds = 2", "rounds = 10"))
+    # Learners wait for merges: without any the run would fail.
+    recipe = RECIPE.replace("[method]", "[method]\nwaits = true")
+    (tmp_path / "my.toml").write_text(recipe.replace("rounds = 2", "rounds = 10"))
     issue(tmp_path / "certs", 2, num_syncers=1)
     out = tmp_path / "run"
     arguments = ["launch", str(tmp_path / "my.toml"), "--out", str(out), "--json"]
