@@ -19,6 +19,7 @@ from typing import Any
 
 import gossamer as gm
 from gossamer.cluster.join import Run
+from gossamer.methods import build_method
 
 PATIENCE_S = 240.0
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -90,8 +91,10 @@ def run_example(way: str, address: str, folder: Path) -> None:
     runpy.run_path(str(example), run_name="__main__")
 
 
-def run_trainer(address: str, folder: Path, fails: bool, is_late: bool = False) -> None:
-    """Train alone; tell batches, losses, and what the others hear during evaluations.
+def run_trainer(
+    address: str, folder: Path, fails: bool, is_late: bool = False, method: str = "diloco"
+) -> None:
+    """Train; tell batches, losses, and what the others hear during evaluations.
 
     Args:
         fails: in the second round.
@@ -131,13 +134,15 @@ def run_trainer(address: str, folder: Path, fails: bool, is_late: bool = False) 
         lambda _, given, named: print("reads", named["input_ids"].tolist(), flush=True),
         with_kwargs=True,
     )
-    run = gm.join(address, method=gm.DiLoCo(inner_steps=4), model=model, folder=folder)
+    built = build_method(method, {"inner_steps": 4})
+    run = gm.join(address, method=built, model=model, folder=folder)
     arguments = TrainingArguments(
         output_dir=str(folder / "trainer"), per_device_train_batch_size=2, report_to="none",
         gradient_accumulation_steps=2, logging_steps=4, eval_strategy="steps", eval_steps=4,
         save_strategy="no", dataloader_pin_memory=False, disable_tqdm=True,
     )  # fmt: skip
-    data = [{"input_ids": row, "labels": row} for row in torch.randint(40, (20, 8))]
+    rows = torch.randint(40, (20, 8), generator=torch.Generator().manual_seed(run.worker))
+    data = [{"input_ids": row, "labels": row} for row in rows]
     callbacks = [Look()] if is_late else [GossamerCallback(run), Look()]
     trainer = Trainer(
         model, arguments, train_dataset=data, eval_dataset=data[:2], callbacks=callbacks
@@ -146,6 +151,7 @@ def run_trainer(address: str, folder: Path, fails: bool, is_late: bool = False) 
         trainer.add_callback(GossamerCallback(run))
     trainer.train()
     print("ended after", trainer.state.global_step, "of", trainer.state.max_steps, flush=True)
+    print("holds", sum(p.double().sum().item() for p in model.parameters()), flush=True)
 
 
 def write_text(folder: Path) -> None:

@@ -20,7 +20,9 @@ from gossamer.cluster.control import Client
 from gossamer.cluster.export import read_vectors, worker_folder
 from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import average_replicas
-from gossamer.errors import RunFailed, TooLate
+from gossamer.comm.tags import STATE_KINDS, Tag
+from gossamer.errors import LinkFailed, RunFailed, TooLate
+from gossamer.members.context import WorkerContext
 from gossamer.methods import Method, build_method
 
 pytestmark = pytest.mark.filterwarnings(
@@ -151,16 +153,26 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
     assert not (tmp_path / "worker-002/model").exists()
 
 
+@pytest.mark.filterwarnings("ignore:an exchange")
 def test_a_worker_that_has_drifted_gets_the_mean_of_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def drifted(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
-        return await average_replicas(ctx, round_, ctx.worker == 2)
+    """The links of worker 2 fail in all rounds, and work again in the final average."""
+    received = WorkerContext._received
 
-    monkeypatch.setattr(worker_module, "average_replicas", drifted)
-    states = [done.result() for done in run_all(tmp_path, STREAMING)]
-    check_is_mean(tmp_path, states[:2])
-    assert torch.equal(flat(states[2]), flat(states[0]))
+    async def cut_off(ctx: WorkerContext, src: int, tag: Tag, wait_s: float) -> Tensor:
+        if 2 in (ctx.worker, src) and tag.round_index < 2 and tag.kind not in STATE_KINDS:
+            raise LinkFailed("the firewall has dropped it")
+        return await received(ctx, src, tag, wait_s)
+
+    monkeypatch.setattr(WorkerContext, "_received", cut_off)
+    *others, drifted = run_all(tmp_path, build_method("gasloc", {"inner_steps": 2}))
+    assert "worker 2 has not mixed" in str(drifted.exception())
+    states = [done.result() for done in others]
+    own = [read_vectors(f)[0] for f in sorted(tmp_path.glob("worker-*/round-000002/worker.*"))]
+    assert not torch.allclose(own[2], own[0], atol=1e-3)
+    for state in [*states, load_file(tmp_path / "worker-002/model/model.safetensors")]:
+        assert torch.allclose(flat(state), (own[0] + own[1]) / 2, atol=1e-6)
 
 
 def test_a_stop_in_the_last_rounds_leaves_the_average_to_be_made(tmp_path: Path) -> None:

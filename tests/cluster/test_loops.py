@@ -9,12 +9,15 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import pytest
+import torch
 from loops import fork, found_in, run_example, run_trainer, wait_until, write_text
 from test_join import PATIENCE_S, coordinator
 
 import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.control import Client
+from gossamer.cluster.export import read_vectors
+from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder
 
 
@@ -84,6 +87,26 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     rounds = RunFolder(tmp_path / "worker-000").events("round")
     assert [event["train_loss"] for event in rounds] == pytest.approx(losses, rel=1e-3)
     assert rounds[-1]["totals"]["samples"] == 12 * 4
+
+
+def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> None:
+    logs = [tmp_path / f"{place}.txt" for place in range(2)]
+    method = build_method("gasloc", {"inner_steps": 4})
+    with coordinator(tmp_path, method, workers=2, rounds=2) as address:
+        started = [
+            fork(run_trainer, address, tmp_path, False, False, "gasloc", log=log) for log in logs
+        ]
+        for process, log in zip(started, logs, strict=True):
+            process.join(PATIENCE_S)
+            assert process.exitcode == 0, log.read_text()
+    folders = sorted(tmp_path.glob("worker-*"))
+    first, second = (read_vectors(f / "round-000002/worker.safetensors")[0] for f in folders)
+    assert (first - second).abs().max() > 1e-5
+    for folder, log in zip(folders, logs, strict=True):
+        final = read_vectors(folder / "final.safetensors")[0]
+        assert torch.allclose(final, (first + second) / 2, rtol=0, atol=2e-7)
+        held = float(found_in(log, r"^holds (.*)$"))
+        assert held == pytest.approx(final.double().sum().item(), rel=1e-12)
 
 
 def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:

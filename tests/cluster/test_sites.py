@@ -73,6 +73,7 @@ def test_sites_do_what_single_processes_do(tmp_path: Path) -> None:
             ranks = [line for line in told if line.get("run") == number]
             assert len(ranks) == 5
             for line in ranks:
+                assert line["parameters"] == ranks[0]["parameters"]  # after gossip: its average
                 parameters, run = alone[line["worker"]]
                 for key, values in line["parameters"].items():
                     difference = torch.tensor(values) - parameters[key]
