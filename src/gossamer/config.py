@@ -22,7 +22,7 @@ from gossamer.errors import ConfigError, nearest
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.base import training_of
-from gossamer.migrations.recipes import upgrade_method, upgrade_recipe, upgrade_recipe_file
+from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
 from gossamer.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.references import located, reference_to
 from gossamer.settings import Settings, explain
@@ -34,7 +34,7 @@ from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
 from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.training.tasks import find_task
-from gossamer.units import WITH_UNITS, units_needed
+from gossamer.units import WITH_UNITS
 
 S = TypeVar("S", bound=Settings)
 
@@ -169,7 +169,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     Raises `ConfigError` for a missing file, bad TOML, an unknown key or a wrong value.
     """
     path = find_recipe(path)
-    tables = _for_chosen_method(upgrade_recipe_file(read_toml(path)), overrides)
+    tables = _for_chosen_method(upgrade_keys(read_toml(path)), overrides)
     return build_recipe(apply_overrides(tables, overrides), base=path.parent)
 
 
@@ -215,11 +215,6 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     """A recipe from nested tables. Raises `ConfigError` naming the dotted key at fault."""
-    with units_needed():
-        return _build_recipe(values, base=base)
-
-
-def _build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     values = {name: _with_located_classes(table, base) for name, table in values.items()}
     if "network" in values:
         values["network"] = read_network(values["network"], base)
@@ -439,6 +434,9 @@ def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[s
     given = tables.get("method")
     if not named or not isinstance(given, dict) or parse_value(named[-1]) == given.get("name"):
         return tables
+    name, settings = upgrade_method(given.get("name"), given)
+    if parse_value(named[-1]) == name:  # today's name of the recipe's own method
+        return {**tables, "method": settings}
     try:
         former, kind = (find_method(name)[0] for name in (given["name"], parse_value(named[-1])))
     except (ConfigError, KeyError, TypeError):  # the recipe is refused for it

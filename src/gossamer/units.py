@@ -1,7 +1,7 @@
 """Sizes, rates and durations as people write them: "100Mbit/s", "1.5B", "30 ms".
 
-Plain numbers are taken in the base unit: seconds, bytes per second, parameters. A recipe or a
-command has to write a rate with its unit, as `bandwidth = 100` could mean anything.
+Plain numbers are taken in the base unit: seconds, bytes per second, parameters. The planner
+needs a rate with its unit, as `--link 100` could mean anything.
 """
 
 from __future__ import annotations

@@ -142,13 +142,6 @@ def test_every_method_is_at_the_top() -> None:
     assert {kind.__name__ for kind in METHODS.values()} <= set(gm.__all__)
 
 
-@pytest.mark.parametrize("setting", ["network.bandwidth=100", "network.upload=1e6"])
-def test_a_rate_without_its_unit_is_refused(setting: str, folder: Path, gossamer: Gossamer) -> None:
-    outcome = gossamer("train", "recipe.toml", "--set", setting)
-    assert outcome.code == 2
-    assert 'with its unit expected, such as "100Mbit/s"' in outcome.error_line
-
-
 @pytest.mark.parametrize("value", [0.0, 1e-9, 0.1, 1 / 3, 4.71, 30.0, 90.0, 3600.0, 1e9 / 8, 1e12])
 def test_quantities_are_written_so_that_they_are_read_alike(value: float) -> None:
     assert parse_duration(write_duration(value)) == value

@@ -10,9 +10,9 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DataParallel, GASLoC, LocalSGD, Method, SlowMo
+from gossamer.migrations.notices import tell
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults, Outage
@@ -171,8 +171,14 @@ def test_the_bytes_are_one_vector_to_each_neighbour_and_gossip_step(order: Any) 
 
 
 @pytest.mark.parametrize("given_", [(DSGD, {}), (SlowMo, {"base": "gossip"})])
-def test_weights_with_which_workers_would_never_agree_are_refused(given_: Any) -> None:
+def test_weights_with_which_workers_never_agree_get_a_warning(
+    given_: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     """W = I - Lambda with weights of 1 swaps pairs, and diverges on a ring."""
     kind, settings_ = given_
-    with pytest.raises(ConfigError, match="weights"):
-        kind(weights="laplacian", **settings_)
+    tell.cache_clear()
+    run(kind(inner_steps=1, **settings_), rounds=1)
+    assert not caplog.messages
+    run(kind(inner_steps=1, weights="laplacian", **settings_), rounds=1)
+    (line,) = caplog.messages
+    assert f'{kind.name} with weights = "laplacian" does not average' in line

@@ -39,6 +39,11 @@ RUNS = {
     "launch-gossip": 'name = "factored_gossip"' + REAL,
     "launch-decoupled": 'name = "decoupled_diloco"' + REAL,
 }
+UNEQUAL = SAVED + "\n[timing]\nspeeds = [1.0, 0.5]\n[network]\nbandwidth = '400B/s'"
+FIRST_RUNS = {  # what only the first release's gasloc had
+    "train-gasloc-b": 'name = "gasloc"\nform = "B"\nlocal_steps = "by_speed"' + UNEQUAL,
+    "train-gasloc-by-time": 'name = "gasloc"\nlocal_steps = "by_time"' + UNEQUAL,
+}
 RUN_ALL = """
 import sys
 from gossamer import cli
@@ -99,10 +104,11 @@ def store(release: Release, target: Path) -> None:
     (target / "names.txt").write_text(release.python(HERE / "surface.py"))
     expected = {"join": release.join(MORE_ROUNDS, "whole-join")}
     release.join(ROUNDS, "join")
-    runs = {name: RECIPE.format(rounds=ROUNDS, more=more) for name, more in RUNS.items()}
-    repeatable = [name for name in RUNS if name != "launch-decoupled"]
+    wanted = RUNS | (FIRST_RUNS if target.name == "dc24eb6f" else {})
+    runs = {name: RECIPE.format(rounds=ROUNDS, more=more) for name, more in wanted.items()}
+    repeatable = [name for name in wanted if name != "launch-decoupled"]
     for name in repeatable:
-        more = RUNS[name].replace(REAL, "")
+        more = wanted[name].replace(REAL, "")
         runs[f"train-whole-{name}"] = RECIPE.format(rounds=MORE_ROUNDS, more=more)
     release.run_all(runs)
     for name in repeatable:
@@ -110,7 +116,7 @@ def store(release: Release, target: Path) -> None:
         expected[name] = whole["parameters"].tolist()
     (target / "expected.json").write_text(json.dumps(expected) + "\n")
     unwanted = shutil.ignore_patterns("certs", "*.log", "log.txt", "*.lock", "*.html", ".owner")
-    for name in ("join", *RUNS):
+    for name in ("join", *wanted):
         shutil.copytree(release.work / name, target / name, ignore=unwanted)
     if (release.work / "src/gossamer/training/token_files.py").exists():
         for folder in (release.work, target):

@@ -9,11 +9,13 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.config import Recipe, load_recipe, variant, with_changes
+from gossamer.config import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
+from gossamer.methods.gasloc_first import FirstGASLoC
 from gossamer.migrations.notices import tell
+from gossamer.training.problems import TinyMLP
 
 REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld = "cluster"\n'
 THEN = AcceleratedGASLoC(topology="random_pairs", alpha=1.0, gamma=0.5, eta=0.6)
@@ -58,10 +60,18 @@ def test_a_change_counts_whichever_name_the_file_has(tmp_path: Path) -> None:
     assert load(tmp_path, new, "cluster.checkpoint_every=5").run.checkpoint_every == 5
 
 
-def test_a_plain_rate_in_a_file_is_bytes_per_second(tmp_path: Path) -> None:
-    assert load(tmp_path, REAL + "[network]\nbandwidth = 2e6").network.bandwidth == 2e6
-    with pytest.raises(ConfigError, match="with its unit"):
-        load(tmp_path, REAL + "[network]\nbandwidth = 100")
+@pytest.mark.parametrize("in_file", [True, False])
+@pytest.mark.parametrize("rate", [100, 2e6])
+def test_a_plain_rate_is_bytes_per_second(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, in_file: bool, rate: float
+) -> None:
+    if in_file:
+        recipe = load(tmp_path, REAL + f"[network]\nupload = {rate}")
+    else:
+        recipe = load(tmp_path, REAL, f"network.upload={rate}")
+    assert recipe.network.upload == rate
+    (line,) = caplog.messages
+    assert f'read as bytes per second (upload = "{rate}B/s")' in line
 
 
 def test_settings_of_the_first_gasloc_lead_to_the_accelerated_one(
@@ -82,10 +92,29 @@ def test_settings_of_the_first_gasloc_lead_to_the_accelerated_one(
     assert type(GASLoC(outer_momentum=0.5)) is type(variant(base, "gasloc").method) is GASLoC
 
 
-@pytest.mark.parametrize("gone", [{"form": "B"}, {"local_steps": "by_speed"}])
-def test_a_variant_of_gasloc_that_is_gone_is_not_taken_for_another(gone: dict[str, str]) -> None:
-    with pytest.raises(ConfigError, match="of the earlier gasloc is in no method"):
-        gm.build_method("gasloc", {"eta": 0.6, **gone})
+@pytest.mark.parametrize(("key", "value"), [("form", "B"), ("local_steps", "by_speed")])
+def test_other_variants_of_the_first_gasloc_have_a_method_of_their_own(
+    tmp_path: Path, key: str, value: str
+) -> None:
+    old = REAL.replace('"diloco"', '"gasloc"\neta = 0.6')
+    recipe = load(tmp_path, old, f"method.{key}={value}")
+    expected = FirstGASLoC(**dict(THEN), **{key: value})
+    assert recipe.method == GASLoC(eta=0.6, **{key: value}) == expected
+    assert load(tmp_path, dump_recipe(recipe)).method == expected
+
+
+@pytest.mark.parametrize("name", ["gasloc", "gasloc_accelerated"])
+def test_naming_the_method_of_an_old_recipe_keeps_its_settings(tmp_path: Path, name: str) -> None:
+    old = REAL.replace('"diloco"', '"gasloc"\neta = 0.6')
+    assert load(tmp_path, old, f"method.name={name}").method == THEN
+
+
+def test_form_b_is_refused_where_workers_drift_apart() -> None:
+    """On the complete graph alpha = 1.6 gives W the eigenvalue -0.6, which only form A bears."""
+    settings = {"topology": "complete", "alpha": 1.6, "gamma": 0.5, "inner_steps": 1}
+    gm.simulate(method=GASLoC(**settings), task=TinyMLP(), workers=4, rounds=1)
+    with pytest.raises(ConfigError, match="drift apart"):
+        gm.simulate(method=GASLoC(form="B", **settings), task=TinyMLP(), workers=4, rounds=1)
 
 
 def test_flags_of_report(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from gossamer.methods.diloco import DiLoCo
 from gossamer.methods.factored_gossip import FactoredGossip
 from gossamer.methods.gasloc import GASLoC
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
+from gossamer.methods.gasloc_first import FirstGASLoC
 from gossamer.methods.local_mixvr import LocalMixVR
 from gossamer.methods.local_sgd import LocalSGD
 from gossamer.methods.mu2_sgd import Mu2SGD
@@ -95,6 +96,8 @@ def find_method(name: str) -> tuple[type[Method], dict[str, Any]]:
     base, preset = PRESETS.get(name, (name, {}))
     if base in METHODS:
         return METHODS[base], preset
+    if name == FirstGASLoC.name:  # for earlier runs, so not among the methods on offer
+        return FirstGASLoC, {}
     method, _, settings = name.partition(":")
     if "=" in settings and (method in METHODS or method in PRESETS):
         raise ConfigError(f"{name!r}: settings are not possible here; give the name, {method!r}")

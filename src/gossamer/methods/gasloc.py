@@ -62,7 +62,6 @@ from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbou
 from gossamer.comm.news import News, RoundTime, steps_by_speed
 from gossamer.comm.shown import Shown
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
@@ -115,7 +114,11 @@ class GASLoC(Method):
     def __new__(cls, **values: Any) -> Any:
         # Settings of the first release's class of this name lead to what it is called now.
         name, settings = upgrade_method(cls.name, values)
-        return super().__new__(cls) if name == cls.name else AcceleratedGASLoC(**settings)
+        if name == cls.name:
+            return super().__new__(cls)
+        from gossamer.methods import build_method  # which imports this module
+
+        return build_method(name, settings)
 
     @model_validator(mode="after")
     def _budget_is_used(self) -> GASLoC:
@@ -148,9 +151,10 @@ class GASLoC(Method):
                 seed=ctx.seed, round_index=round_.index, members=round_.members.workers,
             )  # fmt: skip
             neighbours = graph.neighbours(ctx.worker)
+            news = News(state.news, ctx.num_workers)
             point = await ctx.compute(replica.parameters.clone)
-            await self._train(ctx, round_, state, [peer for peer, _ in neighbours])
-            await self._mix(ctx, round_, state, neighbours)
+            await self._train(ctx, round_, news, [peer for peer, _ in neighbours])
+            await self._mix(ctx, round_, news, neighbours)
             delta = ctx.scratch()
             await ctx.compute(torch.sub, point, replica.parameters, out=delta)
             await ctx.compute(
@@ -164,11 +168,8 @@ class GASLoC(Method):
             await ctx.compute(replica.parameters.copy_, point)
             await mix_buffers(ctx, round_, neighbours)
 
-    async def _train(
-        self, ctx: Context, round_: Round, state: GASLoCState, peers: Sequence[int]
-    ) -> None:
+    async def _train(self, ctx: Context, round_: Round, news: News, peers: Sequence[int]) -> None:
         """Do the inner steps, and note how long one took."""
-        news = News(state.news, ctx.num_workers)
         members = round_.members.workers
         rows = news.known(members, since=round_.index - len(members))
         steps = self.inner_steps
@@ -187,14 +188,11 @@ class GASLoC(Method):
             step_s = (step_s + mine.step_s) / 2
         news.note(ctx.worker, mine._replace(round_index=round_.index, step_s=step_s))
 
-    async def _mix(
-        self, ctx: Context, round_: Round, state: GASLoCState, neighbours: Neighbours
-    ) -> None:
+    async def _mix(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
         """Replace the parameters by their mean with the neighbours', and exchange news."""
         values = ctx.replica.parameters
         present = ctx.refresh_members(round_).members
         neighbours = [(peer, weight) for peer, weight in neighbours if peer in present]
-        news = News(state.news, ctx.num_workers)
         if self.local_steps == "by_time":
             await self._mix_when_ready(ctx, round_, news, values, neighbours)
         else:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.errors import ConfigError
 from gossamer.migrations.notices import tell
 
 # Keys of [cluster]: the section and key that have taken over, and the former default.
@@ -23,7 +23,6 @@ _NOT_PLAYED: dict[str, tuple[str, str, str]] = {
     "pace": ("timing", "step_time", "1ns"),
 }
 _RATES = ("bandwidth", "upload", "download")
-_PLAIN_RATE_MIN = 1e5
 
 _GASLOC_THEN = {"eta", "alpha", "gamma", "form", "weights"}
 _GASLOC_NOW = {"outer_learning_rate", "outer_momentum", "round_budget"}
@@ -32,30 +31,30 @@ _GASLOC_ONLY = {"form": "A", "local_steps": "equal"}  # what gasloc_accelerated 
 
 
 def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a recipe's tables with today's keys, and tell the user of those that have changed."""
+    """Return a recipe's tables in today's form, and tell the user of what has changed."""
+    tables = upgrade_keys(tables)
+    if isinstance(method := tables.get("method"), dict) and "name" in method:
+        name, settings = upgrade_method(method["name"], method)
+        tables["method"] = settings | {"name": name}
+    read: list[str] = []
+    if "network" in tables:
+        tables["network"] = _with_units(tables["network"], read=read)
+    if read:
+        tell(
+            f"network: rates without a unit are read as bytes per second "
+            f'({", ".join(dict.fromkeys(read))}); write the unit, as in "100Mbit/s"'
+        )
+    return tables
+
+
+def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe's tables with the former keys of [cluster] in today's sections."""
     tables = {name: dict(t) if isinstance(t, Mapping) else t for name, t in tables.items()}
-    if isinstance(method := tables.get("method"), dict):
-        name, settings = upgrade_method(method.get("name"), method)
-        tables["method"] = settings | {"name": name} if "name" in method else method
     sections = {"cluster", "network", "timing", "faults", "run"}
     if all(isinstance(tables.get(name, {}), dict) for name in sections):
         cluster = tables.get("cluster", {})
         if old := {key: cluster.pop(key) for key in _MOVED if key in cluster}:
             _move(old, tables)
-    return tables
-
-
-def upgrade_recipe_file(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what `upgrade_recipe` does, and accept plain numbers as data rates, in bytes/s.
-
-    Small ones are still refused later: `bandwidth = 100` was hardly meant so.
-    """
-    tables = upgrade_recipe(tables)
-    if (network := _with_units(tables.get("network"), least=_PLAIN_RATE_MIN)) != tables.get(
-        "network"
-    ):
-        tell('network: plain numbers are read as bytes/s; rates now have a unit, as in "100Mbit/s"')
-        tables["network"] = network
     return tables
 
 
@@ -80,40 +79,56 @@ def _move(old: dict[str, Any], tables: dict[str, Any]) -> None:
     tell(f"keys of an earlier version: {renamed}" + (f"; read as {values}" if played else ""))
 
 
-def _with_units(value: Any, keys: tuple[str, ...] = _RATES, least: float = 0) -> Any:
-    """Return tables whose data rates, which were plain bytes per second, have their unit."""
+def _with_units(value: Any, keys: tuple[str, ...] = _RATES, read: list[str] | None = None) -> Any:
+    """Return tables whose data rates, which were plain bytes per second, have their unit.
+
+    Args:
+        read: gets each such key with its new value, as text.
+    """
     if isinstance(value, list):
-        return [_with_units(item, keys, least) for item in value]
+        return [_with_units(item, keys, read) for item in value]
     if not isinstance(value, dict):
         return value
-    plain = {k: v for k, v in value.items() if k in keys and type(v) in (int, float) and v >= least}
-    inner = {key: _with_units(item, keys, least) for key, item in value.items()}
-    return inner | {key: f"{rate}B/s" for key, rate in plain.items()}
+    rates = {
+        key: f"{rate}B/s"
+        for key, rate in value.items()
+        if key in keys and type(rate) in (int, float) and abs(rate) < math.inf
+    }
+    if read is not None:
+        read += (f'{key} = "{rate}"' for key, rate in rates.items())
+    return {key: _with_units(item, keys, read) for key, item in value.items()} | rates
+
+
+def warn_of_weights(name: str, weights: str) -> None:
+    """Warn of unit weights in a method that has no step size for mixing; it always took them."""
+    if weights == "laplacian":
+        tell(
+            f'{name} with weights = "laplacian" does not average: pairs swap their parameters, and '
+            f'on denser graphs the workers drift apart; take "metropolis"'
+        )
 
 
 def upgrade_method(name: Any, settings: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:
     """Return today's name and settings of a method.
 
-    The first release's `gasloc` is today's `gasloc_accelerated`, with other defaults. Raises
-    `ConfigError` for its variants that no method has any more.
+    The first release's `gasloc` is today's `gasloc_accelerated`, with other defaults, or
+    `gasloc_first` for the variants that the former does not have.
     """
     given = settings.keys()
     if name != "gasloc" or given.isdisjoint(_GASLOC_THEN) or not given.isdisjoint(_GASLOC_NOW):
         return name, dict(settings)
     kept = _GASLOC_DEFAULTS | dict(settings)
-    for key, only in _GASLOC_ONLY.items():
-        if (value := kept.pop(key, only)) != only:
-            raise ConfigError(
-                f"method.{key} = {value!r} of the earlier gasloc is in no method any more; take "
-                f"gasloc_accelerated without it, or today's gasloc without "
-                f"{', '.join(sorted(given & _GASLOC_THEN))}"
-            )
+    if any(kept.get(key, only) != only for key, only in _GASLOC_ONLY.items()):
+        name = "gasloc_first"
+    else:
+        name = "gasloc_accelerated"
+        kept = {key: value for key, value in kept.items() if key not in _GASLOC_ONLY}
     defaults = "".join(f", {k} = {v!r}" for k, v in _GASLOC_DEFAULTS.items() if k not in given)
     tell(
         f"gasloc with {', '.join(sorted(given & _GASLOC_THEN))} is now method.name = "
-        f"'gasloc_accelerated'{defaults}"
+        f"{name!r}{defaults}"
     )
-    return "gasloc_accelerated", kept
+    return name, kept
 
 
 def upgrade_identity(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -27,9 +27,6 @@ degrees are equal: pair averages on a matching, a third each on a ring, J on the
 "laplacian" needs an alpha that fits the graph.
 """
 
-StochasticWeights = Literal["metropolis", "uniform"]
-"""The rules for methods that mix with alpha = 1, at which workers never agree with "laplacian"."""
-
 
 def parse_weights(text: str) -> Weights:
     """A rule of weights by its name. Raises `ConfigError` for another."""

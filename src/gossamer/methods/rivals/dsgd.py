@@ -48,7 +48,8 @@ from torch import Tensor
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.methods.base import Method, Sends
-from gossamer.mixing.graphs import StochasticWeights
+from gossamer.migrations.recipes import warn_of_weights
+from gossamer.mixing.graphs import Weights
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
 from gossamer.training.layout import ParameterLayout
 
@@ -62,9 +63,7 @@ class DSGD(Method):
     sends: ClassVar[Sends | None] = Sends(points=True)
 
     topology: TopologySetting = topology_field("ring")
-    weights: StochasticWeights = Field(
-        "metropolis", description="rule for the weights of the graph's edges"
-    )
+    weights: Weights = Field("metropolis", description="rule for the weights of the graph's edges")
     order: Literal["combine_then_adapt", "adapt_then_combine"] = Field(
         "combine_then_adapt",
         description='"combine_then_adapt": average with the neighbours while the gradient is '
@@ -78,6 +77,7 @@ class DSGD(Method):
     )
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
+        warn_of_weights(self.name, self.weights)
         if num_workers > 1:
             self.topology.validate_for(num_workers)
 

@@ -51,7 +51,8 @@ from gossamer.comm.common import CommonVectors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_neighbours
 from gossamer.methods.base import Method, Sends, state_of
-from gossamer.mixing.graphs import StochasticWeights
+from gossamer.migrations.recipes import warn_of_weights
+from gossamer.mixing.graphs import Weights
 from gossamer.mixing.topologies import (
     TopologySetting,
     mixing_graph,
@@ -86,7 +87,7 @@ class SlowMo(Method):
         "followed by an average with neighbours",
     )
     topology: TopologySetting = topology_field(_GOSSIP)
-    weights: StochasticWeights = Field(
+    weights: Weights = Field(
         "metropolis", description='with base = "gossip": rule for the weights of the graph\'s edges'
     )
 
@@ -102,6 +103,7 @@ class SlowMo(Method):
         return Sends(averages=True, points=self.base == "gossip")
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
+        warn_of_weights(self.name, self.weights)
         if self.base == "gossip" and num_workers > 1:
             self.topology.validate_for(num_workers)
 
