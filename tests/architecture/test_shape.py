@@ -19,7 +19,7 @@ import pytest
 
 import gossamer
 from gossamer import methods
-from gossamer.methods import METHODS
+from gossamer.methods import FORMER_METHODS, METHODS
 
 PACKAGE = Path(gossamer.__file__).parent
 SOURCES = sorted(PACKAGE.rglob("*.py"))
@@ -163,7 +163,8 @@ def test_a_method_file_says_all_that_it_must(name: str) -> None:
     starts = [line for line in (module.__doc__ or "").splitlines() if line[:1].strip()]
     for section in SECTIONS:
         assert any(line.startswith(section) for line in starts), f"{name}: no section {section!r}"
-    assert any(m.__module__ == module.__name__ for m in METHODS.values()), f"{name}: no row"
+    known = METHODS | FORMER_METHODS
+    assert any(m.__module__ == module.__name__ for m in known.values()), f"{name}: no row"
 
 
 def test_methods_are_registered_under_their_own_names() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
@@ -11,12 +12,15 @@ import torch
 from surface import surface
 
 import gossamer as gm
+from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.cluster.job import Job
 from gossamer.comm.coding import Coding, start_of
 from gossamer.comm.collectives import all_reduce_until_complete, average_survivors
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.neighbours import mix_neighbours
 from gossamer.comm.pairs import average_pair
 from gossamer.comm.state import shared_tensors
+from gossamer.errors import CheckpointError
 from gossamer.methods.base import Method, Sends
 from gossamer.methods.diloco import DiLoCoState
 from gossamer.training.problems import TinyMLP
@@ -45,6 +49,19 @@ def test_a_state_may_have_a_residual_of_its_own() -> None:
         anchor: torch.Tensor
 
     assert set(shared_tensors(Own(torch.ones(1), torch.ones(1)))) == {"residual", "anchor"}
+
+
+def test_a_checkpoint_of_the_first_gasloc_is_not_taken_for_today_s(tmp_path: Path) -> None:
+    job = Job(gm.GASLoC(eta=0.7), TinyMLP(num_hidden=4), gm.Training(workers=2))
+    _, (replica,) = job.build_engine().new_replicas(1)
+    folder = WorkerCheckpoints(tmp_path)
+    folder.save(replica, job.method.init(replica))
+    file = tmp_path / "round-000000/state.json"
+    first = json.loads((STORED / "dc24eb6f/join/worker-000/round-000001/state.json").read_text())
+    file.write_text(json.dumps(first | {"state": {"rounds_completed": 0, "news": []}}))
+    with pytest.raises(CheckpointError, match=r"add eta = 0\.7"):
+        folder.load(0, replica, gm.GASLoC().init(replica))
+    assert folder.load(0, replica, job.method.init(replica)).rounds_completed == 0
 
 
 class FirstLocalSGD(Method):

@@ -72,6 +72,9 @@ METHODS: dict[str, type[Method]] = {
     )
 }
 
+# Kept for the runs and recipes of earlier releases, and not offered for new ones.
+FORMER_METHODS: dict[str, type[Method]] = {FirstGASLoC.name: FirstGASLoC}
+
 # The subset of the paper: embedding, head and the first two layers, 43 % of its 1.5B model.
 PAPER_SUBSET = ["embedding", "head", "layers.0", "layers.1"]
 
@@ -96,8 +99,8 @@ def find_method(name: str) -> tuple[type[Method], dict[str, Any]]:
     base, preset = PRESETS.get(name, (name, {}))
     if base in METHODS:
         return METHODS[base], preset
-    if name == FirstGASLoC.name:  # for earlier runs, so not among the methods on offer
-        return FirstGASLoC, {}
+    if name in FORMER_METHODS:
+        return FORMER_METHODS[name], {}
     method, _, settings = name.partition(":")
     if "=" in settings and (method in METHODS or method in PRESETS):
         raise ConfigError(f"{name!r}: settings are not possible here; give the name, {method!r}")

@@ -62,6 +62,7 @@ from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbou
 from gossamer.comm.news import News, RoundTime, steps_by_speed
 from gossamer.comm.shown import Shown
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
@@ -116,9 +117,8 @@ class GASLoC(Method):
         name, settings = upgrade_method(cls.name, values)
         if name == cls.name:
             return super().__new__(cls)
-        from gossamer.methods import build_method  # which imports this module
-
-        return build_method(name, settings)
+        kinds = (AcceleratedGASLoC, *AcceleratedGASLoC.__subclasses__())
+        return next(kind for kind in kinds if kind.name == name)(**settings)
 
     @model_validator(mode="after")
     def _budget_is_used(self) -> GASLoC:

@@ -12,7 +12,8 @@ Update      u_t     = x_t + eta g_t                     g_t: progress of H_i inn
 
 Symbols     as in gasloc_accelerated; state.previous is u (form A) or m (form B)
 
-Departures  "auto" in form B is the best pair for Nesterov's method on a quadratic.
+Departures  "auto" in form B is the best pair for Nesterov's method on a quadratic. "by_time"
+            chooses steps and pauses as today's gasloc does with round_budget = 1.
 
 Reduces to  gasloc_accelerated      form A with equal local steps
             diloco                  form B, complete graph: lr = eta, mu = gamma
@@ -24,8 +25,6 @@ Fails       as gasloc.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
@@ -34,7 +33,7 @@ from pydantic import Field, model_validator
 
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers
-from gossamer.comm.news import News, RoundTime, Row
+from gossamer.comm.news import News
 from gossamer.methods.base import state_of
 from gossamer.methods.gasloc import GASLoC, Neighbours
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC, AcceleratedGASLoCState
@@ -95,7 +94,8 @@ class FirstGASLoC(AcceleratedGASLoC):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FirstGASLoCState, state)
-        phases = _Phases(inner_steps=self.inner_steps, local_steps=self.local_steps)
+        budget = {"round_budget": 1.0} if self.local_steps == "by_time" else {}
+        phases = _Phases(inner_steps=self.inner_steps, local_steps=self.local_steps, **budget)
         values = ctx.replica.parameters
         async for round_ in ctx.rounds(state):
             members = round_.members.workers
@@ -123,23 +123,8 @@ class FirstGASLoC(AcceleratedGASLoC):
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
 
-class _ShortestRound(RoundTime):
-    """A round as long as the shortest that any worker needs, all of which may go to training."""
-
-    def seconds(self, rows: Mapping[int, Row]) -> float:
-        measured = [row for row in rows.values() if row.exchange_s > 0] or list(rows.values())
-        return min(self.most * row.step_s + row.exchange_s for row in measured)
-
-    def _training_s(self, rows: Mapping[int, Row]) -> float:
-        return math.inf
-
-
 class _Phases(GASLoC):
-    """The inner steps and the mix of `gasloc`, with the first release's duration of a round."""
-
-    @property
-    def _round_time(self) -> RoundTime:
-        return _ShortestRound(self.inner_steps, budget=1.0)
+    """The inner steps and the mix of `gasloc`, without its outer step."""
 
     async def train(
         self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours

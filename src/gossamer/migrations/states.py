@@ -7,6 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.errors import CheckpointError
+
 # By the module of a method's loop: today's name of its one vector of error feedback.
 _RESIDUALS = {
     **dict.fromkeys(("diloco", "eager_diloco"), "outer"),
@@ -30,6 +32,11 @@ def upgrade_state(
         versions = tensors["state.versions"]
         tensors["state.heard"] = versions.clone()
         tensors["state.asked"] = torch.full_like(versions, -1)
+    if kind == "GASLoCState" and "state.previous" in tensors:
+        raise CheckpointError(
+            "the checkpoint is of the first release's gasloc, which had another update; to go on "
+            "with it, add eta = 0.7 to the method's settings, also for the coordinator"
+        )
     if kind == "AcceleratedGASLoCState":
         scalars.pop("news", None)  # speeds of workers, which equal local steps do not depend on
     return scalars, tensors
