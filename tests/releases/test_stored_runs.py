@@ -128,8 +128,16 @@ def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: 
 
 
 def test_a_tape_is_replayed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["replay", str(copy("b94ab781", "launch-gossip", tmp_path))]) == 0
-    assert "training on cpu (PyTorch finds no GPU)" in capsys.readouterr().err
+    """The last bits depend on the processor: the parameters are compared up to rounding."""
+    run, out = copy("b94ab781", "launch-gossip", tmp_path), tmp_path / "out"
+    code = cli.run(["replay", str(run), "--json", "--out", str(out)])
+    printed = capsys.readouterr()
+    summary = json.JSONDecoder().raw_decode(printed.out)[0]
+    assert [worker["rounds"] for worker in summary["workers"]] == [3, 3]
+    replayed, stored = (load_file(folder / "workers.safetensors") for folder in (out, run))
+    torch.testing.assert_close(replayed, stored)
+    assert (code == 0) == summary["equal"]
+    assert "training on cpu (PyTorch finds no GPU)" in printed.err
 
 
 def test_cached_tokens_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
