@@ -90,21 +90,21 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
 
 
 def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> None:
-    logs = [tmp_path / f"{place}.txt" for place in range(2)]
-    method = build_method("gasloc", {"inner_steps": 4})
-    with coordinator(tmp_path, method, workers=2, rounds=2) as address:
+    logs = [tmp_path / f"{place}.txt" for place in range(3)]
+    method = build_method("factored_gossip", {"inner_steps": 4})
+    with coordinator(tmp_path, method, workers=3, rounds=2) as address:
         started = [
-            fork(run_trainer, address, tmp_path, False, False, "gasloc", log=log) for log in logs
+            fork(run_trainer, address, tmp_path, False, False, method.name, log=log) for log in logs
         ]
         for process, log in zip(started, logs, strict=True):
             process.join(PATIENCE_S)
             assert process.exitcode == 0, log.read_text()
     folders = sorted(tmp_path.glob("worker-*"))
-    first, second = (read_vectors(f / "round-000002/worker.safetensors")[0] for f in folders)
-    assert (first - second).abs().max() > 1e-5
+    own = torch.stack([read_vectors(f / "round-000002/worker.safetensors")[0] for f in folders])
+    assert (own - own.mean(0)).abs().max() > 1e-5
     for folder, log in zip(folders, logs, strict=True):
         final = read_vectors(folder / "final.safetensors")[0]
-        assert torch.allclose(final, (first + second) / 2, rtol=0, atol=2e-7)
+        assert torch.allclose(final, own.mean(0), rtol=0, atol=5e-7)
         held = float(found_in(log, r"^holds (.*)$"))
         assert held == pytest.approx(final.double().sum().item(), rel=1e-12)
 
