@@ -163,8 +163,24 @@ def test_a_run_of_one_round_is_spoilt_if_nothing_was_merged(method: Method) -> N
     gone = Faults(crashes=[CrashAt(worker=WORKERS, start=0.5)])
     cut = Faults(outages=[Outage(worker=WORKERS, start=0.5, duration=1e6)])
     for faults in (gone, cut):
-        assert len(spoilt(method, faults, deadline="10s", rounds=1)) == WORKERS
-    assert not spoilt(method, Faults(), deadline="10s", rounds=1)
+        assert len(spoilt(method, faults, deadline="3s", rounds=1)) == WORKERS
+    assert not spoilt(method, Faults(), deadline="3s", rounds=1)
+
+
+def test_a_run_that_ends_within_a_deadline_and_before_its_first_merge_only_warns() -> None:
+    heard = Warnings()
+    simulate(
+        method=DecoupledDiLoCo(inner_steps=4),
+        task=TinyMLP(),
+        workers=WORKERS,
+        rounds=1,
+        network=Network(bandwidth="10Gbit/s", latency="500ms", deadline="10s"),
+        timing=Timing(step_time=0.01),
+        numerics="none",
+        listener=heard,
+    )
+    assert sum("before its first merge" in line for line in heard.said) == WORKERS
+    assert not any("without a merge" in line for line in heard.said)
 
 
 @pytest.mark.parametrize(

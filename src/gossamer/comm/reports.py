@@ -130,9 +130,15 @@ class MergeWatch:
         # On a slow link all merges may take longer than the deadline.
         elif rounds > _ROUNDS_UNMERGED and passed_s > max(ctx.deadline, 3 * last.took_s):
             cause = "the link to it is broken or too slow"
-        elif is_unmerged:
-            cause = "the run was too short for one, or the link to it is broken or too slow"
+        elif is_unmerged and passed_s > ctx.deadline:
+            cause = "the link to it is broken, or too slow for so short a run"
         else:
+            if is_unmerged:  # no failure: whether so short a run has a merge is a race
+                ctx.warn_once(
+                    "unmerged",
+                    f"worker {ctx.worker} has ended after {passed_s:.3g} s, before its first "
+                    f"merge: it has trained alone. Set more rounds",
+                )
             return
         ctx.spoil(
             f"worker {ctx.worker} has trained its last {rounds} rounds ({passed_s:.3g} s) without "
