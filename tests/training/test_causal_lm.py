@@ -302,6 +302,15 @@ def test_models_of_hugging_face(book: Path, tmp_path: Path, values: dict[str, An
     )
 
 
+def test_a_pretrained_model_asks_for_no_kernels_of_the_hub(book: Path, tmp_path: Path) -> None:
+    """transformers would look for them when training begins, and refuse a device without any."""
+    task = make(book, model=config(tmp_path, GPT2))
+    task.export(task.build().state_dict(), tmp_path / "saved")
+    model = make(book, model=tmp_path / "saved").build().eval().to("meta")
+    assert model.train().training
+    assert not getattr(model, "use_kernels", False)
+
+
 def test_a_sample_ends_where_the_text_does(book: Path, tokenizer: Tokenizer) -> None:
     task = make(book)
     script = iter([*tokenizer.encode("Née"), tokenizer.end, *tokenizer.encode("more")])

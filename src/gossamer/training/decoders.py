@@ -238,10 +238,15 @@ class Pretrained(Decoder):
 
     def read(self, folder: Path) -> nn.Module:
         """Return the model of a folder. Raises `ConfigError` if its weights cannot be read."""
+        options = {"use_safetensors": True, "local_files_only": True}
+        if hasattr(self._library.PreTrainedModel, "set_use_kernels"):
+            # By default newer versions replace layers with code from the hub when training begins
+            # on a device, so workers with and without access to it would compute differently.
+            options["use_kernels"] = False
         with _quiet(self._library):
             try:
                 model: nn.Module = self._library.AutoModelForCausalLM.from_pretrained(
-                    folder, config=self._config, use_safetensors=True, local_files_only=True
+                    folder, config=self._config, **options
                 )
             except (OSError, ValueError, RuntimeError, SafetensorError) as error:
                 raise ConfigError(
