@@ -62,10 +62,10 @@ def digest_of_files(paths: Iterable[Path]) -> str:
     return "sha256:" + "+".join(digests)
 
 
-def refuse_url(path: Path) -> None:
+def refuse_url(path: Path, given_as: str = "--out") -> None:
     """Raise `ConfigError` for what was a URL before it was taken for a path."""
     if re.match(r"\w[\w+.-]+:/", str(path)):
         raise ConfigError(
-            f"--out {without_secrets(str(path))!r}: a folder of this machine is needed; only "
+            f"{given_as} {without_secrets(str(path))!r}: a folder of this machine is needed; only "
             f"`gossamer worker` and `gossamer.join` take a URL"
         )

@@ -50,6 +50,7 @@ def export(
     from gossamer.exporting import export_run
     from gossamer.files import SCHEMA_VERSION, refuse_url
 
+    refuse_url(folder, "FOLDER")
     out = out or folder / "export"
     refuse_url(out)
     exported = export_run(folder, out, recipe)
