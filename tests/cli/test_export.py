@@ -160,8 +160,8 @@ def test_a_folder_without_settings_asks_for_the_recipe(gossamer: Command, run: R
 
 @pytest.mark.parametrize("more", [(), ("--out", "model")])
 def test_a_url_is_named_as_the_folder(gossamer: Command, more: tuple[str, ...]) -> None:
-    line = gossamer("export", "s3://user:secret@bucket/run", *more).error_line
-    assert "FOLDER 's3:/user:***@bucket/run': a folder of this machine is needed" in line
+    line = gossamer("export", "file:///nowhere/run", *more).error_line
+    assert "FOLDER 'file:/nowhere/run': a folder of this machine is needed" in line
 
 
 def test_a_simulation_gives_the_model_of_its_newest_round(gossamer: Command, run: Run) -> None:
