@@ -203,7 +203,10 @@ def test_an_unstable_choice_is_refused_with_its_rate_and_a_stable_one() -> None:
         ({"topology": "rink"}, r"^topology: unknown topology 'rink'; did you mean 'ring'\?$"),
         ({"outer_learning_rate": 0}, "^outer_learning_rate: .*greater than 0; got 0$"),
         ({"outer_momentum": 1}, "^outer_momentum: .*less than 1; got 1$"),
-        ({"gamma": 0.5}, "^unknown setting 'gamma'; allowed: .*, outer_momentum"),
+        (
+            {"gamma": 0.5, "outer_momentum": 0.5},
+            "^unknown setting 'gamma'; allowed: .*, outer_momentum",
+        ),
         ({"round_budget": 2}, '^round_budget: needs local_steps = "by_time", got "equal"'),
         ({"local_steps": "fast"}, "^local_steps: .*'equal', 'by_speed' or 'by_time'"),
     ],

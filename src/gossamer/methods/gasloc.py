@@ -117,7 +117,7 @@ class GASLoC(Method):
         name, settings = upgrade_method(cls.name, values)
         if name == cls.name:
             return super().__new__(cls)
-        kinds = (AcceleratedGASLoC, *AcceleratedGASLoC.__subclasses__())
+        kinds: list[type[Method]] = [AcceleratedGASLoC, *AcceleratedGASLoC.__subclasses__()]
         return next(kind for kind in kinds if kind.name == name)(**settings)
 
     @model_validator(mode="after")
