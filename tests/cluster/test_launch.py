@@ -364,8 +364,9 @@ def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.M
         raise Interrupted("stopped")
 
     monkeypatch.setattr("os._exit", sys.exit)
+    process = SimpleNamespace(run=run, hangs=lambda: True, summary=None)
     with pytest.raises(SystemExit, match="130"):
-        run_process(SimpleNamespace(run=run, hangs=lambda: True), "", tied=False, json=False)
+        run_process(process, "", tied=False, json=False)
 
 
 async def test_who_dies_is_started_again_until_it_has_finished() -> None:

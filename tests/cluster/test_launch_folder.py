@@ -212,7 +212,7 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
         assert settings.listen == "127.0.0.1:7700"  # not a free port: it is found after a restart
         on_start(listens)
         options["listener"]("waiting", {"message": "for worker 0"})
-        return SimpleNamespace(phase="ended", num_rounds=3)
+        return SimpleNamespace(phase="ended", num_rounds=3, failure=None)
 
     monkeypatch.setattr("gossamer.cluster.coordinator.serve", serve)
     settings = ["--set", "train.workers=1", "--set", "measure.every=0"]
