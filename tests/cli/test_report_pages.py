@@ -112,7 +112,7 @@ def test_the_table_has_the_numbers_of_the_run(crashed: Record) -> None:
         measured["eval_loss"], math.exp(measured["eval_loss"]), 100 * last["utilization"],
         last["time_s"], last["bytes_sent_total"] / 3 / 1e6, measured["consensus_l2"],
         measured["js_distance"], lines_of("o", "end")[0]["summary"]["failed_transfers"],
-        lines_of("o", "lost")[0]["time_s"], lines_of("o", "joined")[0]["time_s"],
+        *(line["time_s"] for kind in ("lost", "warning", "joined") for line in lines_of("o", kind)),
     ]  # fmt: skip
     for shown, value in zip(re.findall(r"<(?:td|li)>([\d.]+)", html), due, strict=True):
         assert shown == f"{value:.{len(shown.partition('.')[2])}f}"

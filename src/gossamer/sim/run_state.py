@@ -224,6 +224,8 @@ class RunState:
 
     def emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event; measurements and rounds are the run's history."""
+        if kind == "warning":
+            fields = {**fields, "time_s": self.loop.time()}
         if kind in ("round", "measure", "joined", "resumed", "lost"):
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
