@@ -65,7 +65,8 @@ class Taped:
             }  # fmt: skip
             self._tapes[place] = Tape(self.path(place), process, self._fail)
         ctx.course = self._tapes[place]
-        with self._tapes[place].part({"beside": False, **about}):
+        ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
+        with self._tapes[place].part({**ways, **about}):
             yield
 
     def killed(self, place: int) -> None:

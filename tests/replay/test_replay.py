@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from gossamer.cluster.job import Job
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.config import build_recipe
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.members.context import WorkerContext
 from gossamer.methods import METHODS, LocalSGD
 from gossamer.preparing import Prepared
 from gossamer.replay.conductor import Replay, ReplayedWorker
@@ -107,6 +109,26 @@ def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: 
         assert '"beside":false' in path.read_text()
         path.write_text(path.read_text().replace('"beside":false', '"beside":true'))
     assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
+@pytest.mark.parametrize("estimates", [True, False])
+def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
+    estimates: bool, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Learners of earlier releases did not estimate the count, and their tapes have no flag."""
+    tokens = WORKERS * ROUNDS * INNER_STEPS * 2 * TinyMLP().units_per_batch
+    job = replace(job_of("decoupled_diloco", tokens=tokens), deadline_s=0.5)
+    away = Faults(crashes=[CrashAt(worker=WORKERS, start=0.4, return_after=1.2)])
+    with monkeypatch.context() as release:
+        release.setattr(WorkerContext, "estimates_tokens", estimates)
+        parameters = simulated(job, away)
+    if not estimates:
+        for path in run.glob(f"*/{tape.TAPE}"):
+            assert ',"estimates_tokens":false' in path.read_text()
+            path.write_text(path.read_text().replace(',"estimates_tokens":false', ""))
+    outcomes = replayed(run, job)
+    assert all(outcome.has_finished and outcome.differs_at is None for outcome in outcomes)
+    assert torch.equal(stacked(outcomes), parameters)
 
 
 def test_a_replay_ends_after_any_round(run: Path) -> None:

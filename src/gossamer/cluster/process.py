@@ -403,7 +403,8 @@ class Process(Participant):
             self._tape = Tape(self.root / TAPE, process, self._warn)
         ctx.course = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
-        return self._tape.part({**entry, **about, "beside": ctx.computes_beside})
+        ways = {"beside": ctx.computes_beside, "estimates_tokens": ctx.estimates_tokens}
+        return self._tape.part({**entry, **about, **ways})
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):

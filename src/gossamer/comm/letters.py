@@ -127,6 +127,13 @@ class LetterContext(Context, Mail, Protocol):
         place, or another one has died, and what that one had sent or heard may be lost.
         """
 
+    @property
+    def estimates_tokens(self) -> bool:
+        """Return whether a learner that hears no count of the run's tokens estimates it.
+
+        False only in the replay of a release that did not.
+        """
+
     def warn_once(self, topic: str, message: str) -> None:
         """Tell the user of something that the run goes on with; once for each topic."""
 

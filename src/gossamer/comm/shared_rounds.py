@@ -56,11 +56,14 @@ class SharedRounds:
         self._place_schedule()
 
     def _note_heard(self) -> None:
-        self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
+        if self._ctx.estimates_tokens:
+            self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
 
     def _estimate(self) -> int:
         """Return the tokens of all: as heard, plus the planned learners' since, if that is long."""
         ctx = self._ctx
+        if not ctx.estimates_tokens:
+            return self.trained
         own, steps, own_then, steps_then, then_ms = self._told
         is_long = steps - steps_then >= _ROUNDS_UNTOLD * self._inner_steps
         if is_long and ctx.now() - then_ms / 1000 > ctx.deadline:

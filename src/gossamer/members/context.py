@@ -112,13 +112,14 @@ class WorkerContext(Outlet, Mail):
     Attributes:
         course: records what a method is answered, or replays it; None: neither.
         patience: extends waits for slow peers; None where a tape tells how each wait ended.
-        continues: see `gossamer.comm.letters.LetterContext`.
+        continues, estimates_tokens: see `gossamer.comm.letters.LetterContext`.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
     course: Course | None = None
     patience: Patience | None = None
     failure: str | None = None
+    estimates_tokens: bool = True
 
     def __init__(
         self,

@@ -170,6 +170,7 @@ class Player:
         if self.is_worker:
             self.replica.worker = self.place
         self._ctx = self._new_context(engine)
+        self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
         self.state: MethodState | None = None
         self.task: asyncio.Task[None] | None = None
 
