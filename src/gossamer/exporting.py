@@ -74,6 +74,9 @@ def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
     run = RunFolder(folder)
     if run.is_finished:
         return _export_finished(run, out, recipe)
+    if run.has_result:
+        model = run.exported if run.exported.is_dir() else folder / "model.safetensors"
+        raise ConfigError(f"{str(folder)!r} is a replay, whose model is written already: {model}")
     return _export_checkpoint(run, out, recipe)
 
 

@@ -14,6 +14,7 @@ from gossamer.checkpoint_folders import seal
 from gossamer.commands.train import resumed_recipe
 from gossamer.config import Recipe, build_recipe, dump_recipe
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.exporting import export_run
 from gossamer.files import to_json, write_atomically
 from gossamer.report.comparison import entries_of
 from gossamer.report.run_folder import RunFolder, claim_folder, claim_next, read_json_object
@@ -254,6 +255,21 @@ def test_what_is_missing_is_a_clear_refusal(tmp_path: Path, recipe: Recipe) -> N
     (tmp_path / "summary.json").write_text("[1]")
     with pytest.raises(CheckpointError, match="object"):
         read_json_object(tmp_path / "summary.json")
+
+
+def test_a_model_without_a_summary_is_read_unless_a_run_has_gone_on(
+    tmp_path: Path, recipe: Recipe
+) -> None:
+    folder = RunFolder.create(tmp_path, recipe)
+    folder.write_parameters(recipe, torch.ones(2, 3), {"a": torch.ones(3)})  # as a replay does
+    assert folder.worker_parameters().shape == (2, 3) and list(folder.averaged_model()) == ["a"]
+    with pytest.raises(ConfigError, match=r"is a replay.*model\.safetensors"):
+        export_run(tmp_path, tmp_path / "exported")
+    folder.record("round", {"round": 1})
+    folder.close()
+    with pytest.raises(ConfigError, match="has not finished") as refusal:
+        folder.averaged_model()
+    assert not hasattr(refusal.value, "__notes__")  # there is no checkpoint to export
 
 
 def test_parameters_come_back_bit_for_bit(tmp_path: Path, recipe: Recipe) -> None:

@@ -148,6 +148,16 @@ class RunFolder:
         return (self.path / "summary.json").is_file()
 
     @property
+    def has_result(self) -> bool:
+        """Return whether the folder is that of a finished run, or holds a model without a run.
+
+        A replay leaves a model without events or summary. A resumed run has events, and its model
+        is outdated until it has finished again.
+        """
+        has_model = (self.path / "model.safetensors").is_file()
+        return self.is_finished or (has_model and not self.events())
+
+    @property
     def has_failed(self) -> bool:
         """Return whether the run ended with an error that it would end with again."""
         return [event["kind"] for event in self.events()[-1:]] == ["failed"]
@@ -308,11 +318,12 @@ class RunFolder:
 
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name
-        if not self.is_finished or not path.is_file():  # a resumed run still has its older files
+        if not (self.has_result and path.is_file()):
+            self._check_is_run()
             try:
                 self.summary()
             except ConfigError as error:
-                if self.has_begun:
+                if any(map(complete, (self.checkpoints, *self.path.glob("worker-*")))):
                     export = gossamer_command("export", self.path)
                     error.add_note(f"{export} writes the model of its newest checkpoint")
                 raise

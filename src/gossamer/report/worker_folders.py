@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.config import flat
-from gossamer.report.run_folder import RunFolder
+from gossamer.report.run_folder import RunFolder, read_json_object
 
 
 def worker_folders(folder: Path) -> list[Path]:
@@ -23,10 +23,11 @@ def worker_row(folder: Path) -> dict[str, Any]:
     rounds, start = run.events("round"), run.events("start")[-1]
     last = rounds[-1] if rounds else {}
     totals = last.get("totals", {})
+    summary = read_json_object(folder / "summary.json") if run.is_finished else {}
     return {
         **{key: start[key] for key in ("method", "worker", "workers", "seed", "world")},
         "label": f"worker {start['worker']}, {start['method']}",
-        "failure": run.summary().get("failure") if run.is_finished else None,
+        "failure": summary.get("failure"),
         "rounds_done": last.get("round", 0),
         "last_train_loss": last.get("train_loss"),
         "utilization": last.get("utilization"),
