@@ -87,7 +87,10 @@ def test_a_stopped_run_resumes_to_the_same_bits(
     assert gossamer("train", "--resume", "copy", "--json").json == whole.json
 
     asked = gossamer("sample", "ended").error_line
-    assert asked.endswith("--resume ended; to end it now, add --set train.rounds=3"), asked
+    assert asked.endswith(
+        "--resume ended; to end it now, add --set train.rounds=3; "
+        "gossamer export ended writes the model of its newest checkpoint"
+    ), asked
     early = gossamer("train", "--resume", "ended", "--set", "train.rounds=1")
     assert "3 rounds are done" in early.error_line
     ended = gossamer("train", "--resume", "ended", "--set", "train.rounds=3", "--json").json

@@ -85,7 +85,7 @@ def test_a_launched_run_leaves_out_a_worker_that_has_drifted_and_exits_with_3(
     told = capsys.readouterr().err
     assert f"its result is spoilt: worker 2 {CAUSE}" in told and "started again" not in told
     assert "has failed in round 0: the firewall has dropped it" in told
-    assert "the model of worker 2 is left out" in told
+    assert f"in the final model, worker 2 is left out: worker 2 {CAUSE}" in told
     run = RunFolder(folder / "run")
     assert len(run.worker_parameters()) == 2 and CAUSE in row_of(run)["failure"]
     own = [read_summary(run.path / f"worker-{worker:03d}") for worker in range(3)]
