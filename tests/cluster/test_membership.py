@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gossamer.cluster.connections import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
 from gossamer.members.dismissal import dismiss, is_dismissed
 from gossamer.members.log import MemberLog
@@ -466,6 +467,26 @@ def test_one_of_two_workers_that_cannot_reach_each_other_leaves_until_they_can(
     assert "worker 1 waits until it and worker 0 can reach each other" in note_of(rig.members)
     pass_time(rig, 1)
     assert phases(rig) == ["running", "joining", "running"]
+
+
+@pytest.mark.parametrize(("deadline_s", "keepalive_s"), [(1.0, 3.5), (3.0, 3.5), (8.0, 8.0)])
+@pytest.mark.parametrize("is_broken", [True, False])
+def test_nobody_is_faulty_before_a_broken_link_could_have_been_reported(
+    deadline_s: float, keepalive_s: float, is_broken: bool
+) -> None:
+    """A transport reports one when its attempt to connect has failed, however short a deadline."""
+    rig = begun(3, deadline_s=deadline_s, keepalive_s=keepalive_s)
+    begun_s, found_s = rig.now, (CONNECT_KEEPALIVES + 0.5) * keepalive_s
+    while not rig.members.losses and rig.now < begun_s + 100:
+        rig.now += rig.plan.report_every_s
+        waited_s = rig.now - begun_s
+        for worker, peer in enumerate((1, 0, 1)):
+            is_found = is_broken and worker != 2 and waited_s >= found_s
+            about = {"in_vain_s": ((peer, 2 * waited_s),), "unreached": (peer,) if is_found else ()}
+            rig.report(worker, repeats=True, **IDLE, **about)
+        rig.members.tick(rig.now)
+    (loss,) = rig.members.losses
+    assert (loss.worker, loss.cause) == (1, "link" if is_broken else "faulty")
 
 
 def test_the_one_that_no_other_reaches_leaves() -> None:

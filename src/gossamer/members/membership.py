@@ -238,7 +238,7 @@ class Membership:
             rounds = report.round_started - seat.round_started  # after an outage: of a longer time
             seat.stride = math.ceil(rounds * every_s / max(every_s, since_s))
         self._completed(seat, report.round_started, report.rounds_completed, now_s)
-        note_waits(self.seats, seat, report.in_vain_s)
+        note_waits(self.seats, seat, report.in_vain_s, now_s)
         # One that is dismissed, and has not heard of it, takes the others for faulty.
         is_member = seat.worker in self.log.of_round(max(0, seat.round_started))
         seat.blame = report.blame if is_member else None

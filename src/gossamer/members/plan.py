@@ -53,6 +53,15 @@ class Plan:
         return min(1.0, self.deadline_s / 8)
 
     @property
+    def link_check_s(self) -> float:
+        """Return the time within which a worker reports a broken link to a peer that it waits for.
+
+        An attempt to connect takes three keepalives to fail, the transport adds half a one for
+        its looks at the connections, and the next report may be late.
+        """
+        return 3.5 * self.keepalive_s + 2 * self.report_every_s
+
+    @property
     def num_places(self) -> int:
         """Return the largest possible number of places."""
         return self.num_planned + (NEWCOMERS_MAX if self.takes_newcomers else 0)

@@ -75,8 +75,9 @@ class Seat:
     counted_s: float = -math.inf  # when `round_started` was last heard of
     stride: int = 0  # rounds in the time from one report to the next
     unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since
-    # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now.
-    in_vain_s: dict[int, tuple[float, float]] = field(default_factory=dict)
+    # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now; and
+    # the time at which it began to.
+    in_vain_s: dict[int, tuple[float, float, float]] = field(default_factory=dict)
     blame: Blame | None = None
     mixing: Mixing | None = None  # as it has told at its end
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`

@@ -37,20 +37,24 @@ def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | No
     return (
         _blamed(seats)
         or _cut_off(seats, now_s, plan.deadline_s)
-        or _unheard(seats, _IN_VAIN_MAX * plan.deadline_s)
+        or _unheard(seats, now_s, plan)
         or _last_of_idle(seats, now_s, plan)
     )
 
 
-def note_waits(seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int, float]]) -> None:
+def note_waits(
+    seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int, float]], now_s: float
+) -> None:
     """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
     before, seat.in_vain_s = seat.in_vain_s, {}
     if not in_vain_s or not _all_repeat(seats):
         return
     running = {other.worker for other in seats if other.phase == "running"}
     for peer, total_s in (wait for wait in in_vain_s if wait[0] in running):  # joiners have leases
-        first_s, last_s = before.get(peer, (total_s, total_s))
-        seat.in_vain_s[peer] = first_s if total_s >= last_s else total_s, total_s
+        first_s, last_s, since_s = before.get(peer, (total_s, total_s, now_s))
+        if total_s < last_s:  # a message has come meanwhile
+            first_s, since_s = total_s, now_s
+        seat.in_vain_s[peer] = first_s, total_s, since_s
 
 
 def check_sound(view: View, worker: int) -> None:
@@ -174,17 +178,25 @@ def _all_repeat(seats: Sequence[Seat]) -> bool:
     )
 
 
-def _unheard(seats: Sequence[Seat], patience_s: float) -> Misfit | None:
-    """Return the worker that the others have waited for longest, if one did for `patience_s`."""
+def _unheard(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
+    """Return the worker that the others have waited for longest, if one did for too long.
+
+    A broken link looks the same until it is reported, so the transports get the time to find one.
+    """
     running = {seat.worker: seat for seat in seats if seat.phase == "running"}
-    waits = [
-        (peer, total_s - first_s)
+    counted = [
+        (peer, total_s - first_s, since_s)
         for seat in running.values()
-        for peer, (first_s, total_s) in seat.in_vain_s.items()
+        for peer, (first_s, total_s, since_s) in seat.in_vain_s.items()
         if peer in running
     ]
-    if all(wait_s < patience_s for _, wait_s in waits) or not _all_repeat(seats):
+    is_due = any(
+        wait_s >= _IN_VAIN_MAX * plan.deadline_s and now_s - since_s >= plan.link_check_s
+        for _, wait_s, since_s in counted
+    )
+    if not is_due or not _all_repeat(seats):
         return None
+    waits = [(peer, wait_s) for peer, wait_s, _ in counted]
     worst = max(sorted(dict(waits)), key=lambda peer: sum(s for p, s in waits if p == peer))
     reason = (
         "the others have waited for its messages in vain, although it is in their round and can be "
@@ -197,10 +209,13 @@ def _last_of_idle(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | N
     """Return the worker that is furthest behind, if all wait for each other."""
     present = [seat for seat in seats if seat.phase in ("running", "joining")]
     stuck = [seat for seat in present if seat.phase == "running" and seat.waiting_for_peer]
-    # If they name a peer that they wait for, `_unheard` chooses better, and gets the time for it.
-    more_s = plan.deadline_s * (1 + 2 * _IN_VAIN_MAX if any(s.in_vain_s for s in stuck) else 1)
+    deadline_s = plan.deadline_s
+    if any(seat.in_vain_s for seat in stuck):  # `_unheard` chooses better, and gets the time for it
+        more_s = deadline_s + max(2 * _IN_VAIN_MAX * deadline_s, deadline_s + plan.link_check_s)
+    else:
+        more_s = max(deadline_s, plan.link_check_s - deadline_s)
     if not stuck or any(now_s <= seat.due_s(plan) + more_s for seat in present):
         return None
     last = min(stuck, key=lambda seat: (seat.round_started, -seat.worker))
-    reason = f"all have waited for each other for {plan.deadline_s + more_s:g} s"
-    return Misfit(last.worker, "hang", reason)
+    reason = f"all have waited for each other for {deadline_s + more_s:g} s"
+    return _cut_off(seats, now_s, 0.0) or Misfit(last.worker, "hang", reason)
