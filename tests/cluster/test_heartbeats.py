@@ -95,10 +95,11 @@ class TwoWorkers:
 
 
 @pytest.mark.parametrize("slow", ["read", "write", "save"])
-def test_work_that_advances_may_outlast_the_deadline(
+def test_work_that_advances_may_outlast_the_patience(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
+    monkeypatch.setattr("gossamer.members.seats.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
     owner, name = (tensor_file, "raw_bytes") if slow == "save" else (LoneProcess, slow)
     original = getattr(owner, name)
@@ -116,15 +117,18 @@ def test_work_that_advances_may_outlast_the_deadline(
 
 
 @pytest.mark.filterwarnings("ignore:worker 0 repeats an average")
-def test_a_disk_that_hangs_is_noticed_within_the_deadline(
+def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("gossamer.members.seats.OWN_WORK_PATIENCE_S", 45.0)
     workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), tensor_file.raw_bytes
 
     def hanging(tensor: Tensor) -> Tensor:
         if workers.is_slow_worker():
-            for _ in range(4):
+            for _ in range(7):
                 workers.pass_time(6.0)
+            assert not workers.losses  # after two deadlines
+            workers.pass_time(6.0)
             until(lambda: workers.losses)
         return raw_bytes(tensor)
 
@@ -133,7 +137,7 @@ def test_a_disk_that_hangs_is_noticed_within_the_deadline(
         workers.run()
     (loss,) = workers.losses
     assert loss.worker == 1
-    assert loss.reason.startswith("no progress for 20 s in saving a checkpoint")
+    assert loss.reason.startswith("no progress for 45 s in saving a checkpoint")
 
 
 def test_work_in_the_background_hides_no_hang() -> None:

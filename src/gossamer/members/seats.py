@@ -24,6 +24,7 @@ from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Plan
 
 ALIVE = ("waiting", "joining", "running")
 SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
+OWN_WORK_PATIENCE_S = 600.0  # without a heartbeat: a file server may stand still for minutes
 CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
 
 
@@ -104,6 +105,8 @@ class Seat:
         lease_s = plan.deadline_s
         if self.starting and not self.waiting_for_peer:
             lease_s = max(lease_s, plan.first_step_s)
+        if self.busy is not None and self.busy.at_most_s is None:
+            lease_s = max(lease_s, OWN_WORK_PATIENCE_S)
         return max(self.last_progress_s, self.busy_until_s) + lease_s
 
     def peer(self) -> Peer:
@@ -208,9 +211,9 @@ def overdue(seat: Seat, now_s: float, plan: Plan, newest_started: int) -> str | 
 def _why_overdue(seat: Seat, plan: Plan) -> str:
     """Return what a worker has not done in time, and how to allow it more."""
     if seat.busy is not None and seat.busy.at_most_s is None:
+        patience_s = max(plan.deadline_s, OWN_WORK_PATIENCE_S)
         return (
-            f"no progress for {plan.deadline_s:g} s in {seat.busy.reason}; check its disk and its "
-            f"device"
+            f"no progress for {patience_s:g} s in {seat.busy.reason}; check its disk and its device"
         )
     if seat.busy is not None:
         return (
