@@ -29,13 +29,13 @@ import torch
 from gossamer.cluster.certs import COORDINATOR, Credentials, issue, worker_name
 from gossamer.cluster.coordinator import serve
 from gossamer.cluster.job import Job
-from gossamer.cluster.process_memory import return_freed_memory
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.worker import WorkerProcess
 from gossamer.methods import build_method
 from gossamer.sim.simulate import simulate
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from gossamer.utils.host_memory import return_freed_memory
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 WORKERS = 3

@@ -29,8 +29,8 @@ import gossamer.cluster.worker
 import gossamer.replay.conductor
 from gossamer.cluster.certs import issue
 from gossamer.cluster.job import Job
-from gossamer.config import load_recipe
 from gossamer.methods import DiLoCo
+from gossamer.recipe.loading import load_recipe
 from gossamer.testing.agent import enter_namespace
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, shaped_hosts
 from gossamer.training.problems import TinyMLP

@@ -25,7 +25,7 @@ from gossamer.cluster.limits import Limits
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.units import parse_duration, parse_rate, parse_size
+from gossamer.utils.units import parse_duration, parse_rate, parse_size
 
 RUN = "benchmark"
 MESSAGES = 200

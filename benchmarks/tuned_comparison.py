@@ -21,8 +21,8 @@ from pathlib import Path
 from gossamer.commands.cells import print_findings
 from gossamer.commands.reproduce import Pace
 from gossamer.commands.running import stopping_on_signals
-from gossamer.config import load_recipe
 from gossamer.methods import find_method
+from gossamer.recipe.loading import load_recipe
 from gossamer.reproduce.findings import findings_of
 from gossamer.reproduce.tuned import Contender, Results, TunedComparison, carry_out
 

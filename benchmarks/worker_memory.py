@@ -28,12 +28,12 @@ from torch import Tensor, nn
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.coordinator import serve
 from gossamer.cluster.job import Job
-from gossamer.cluster.process_memory import return_freed_memory
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.state import state_tensors
 from gossamer.methods import build_method
 from gossamer.training.settings import Training
+from gossamer.utils.host_memory import return_freed_memory
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 TENSORS = 32

@@ -24,7 +24,7 @@ import torch
 from hypothesis import HealthCheck, settings
 
 import warm_python as warm
-from gossamer.collector import YOUNG_MAX
+from gossamer.utils.gc_tuning import YOUNG_MAX
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.collector import light_collector
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 from gossamer.training.problems import PureNoise
+from gossamer.utils.gc_tuning import light_collector
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from gossamer.cli import parser
-from gossamer.config import load_recipe, shipped_recipes, variant
+from gossamer.recipe.loading import load_recipe, shipped_recipes, variant
 
 ROOT = Path(__file__).parent.parent
 PROGRAMS = ("src/gossamer/commands", "examples", "benchmarks")

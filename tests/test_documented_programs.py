@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from gossamer.cli import RUN_FAILED, run
-from gossamer.config import build_recipe
+from gossamer.recipe.loading import build_recipe
 from test_documented_commands import ROOT, understand
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")

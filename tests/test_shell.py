@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from gossamer import shell
 from gossamer.errors import ConfigError
+from gossamer.utils import shell
 
 ROOT = Path(__file__).parent.parent
 

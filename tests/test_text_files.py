@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.text_files import find_file, read_text
+from gossamer.utils.text_files import find_file, read_text
 
 TEXT = 'name = "Zürich"\nnumber = 1\n'
 

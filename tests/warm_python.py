@@ -136,11 +136,11 @@ def _import_all() -> None:
 
     import gossamer
     from gossamer.cluster.job import Job
-    from gossamer.collector import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.training.problems import TinyMLP
     from gossamer.training.settings import Training
     from gossamer.training.text import TextTask
+    from gossamer.utils.gc_tuning import YOUNG_MAX
 
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
         if module.name not in ("gossamer.__main__", "gossamer.integrations"):

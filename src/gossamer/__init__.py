@@ -182,7 +182,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'gossamer' has no attribute {name!r}")
     home = _HOMES[name]
     if home.startswith("gossamer.cluster."):
-        with import_module("gossamer.shell").needs_extra("cluster", f"gossamer.{name}"):
+        with import_module("gossamer.utils.shell").needs_extra("cluster", f"gossamer.{name}"):
             import_module(home)
     return getattr(import_module(home), name)
 

@@ -53,8 +53,8 @@ from gossamer.commands.help import (
     refusal,
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
-from gossamer.shell import gossamer_command
-from gossamer.urls import scrubbed
+from gossamer.utils.shell import gossamer_command
+from gossamer.utils.urls import scrubbed
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.job import DEADLINE_S, Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
-from gossamer.config import Recipe, recipe_tables
-from gossamer.files import digest_of_files
 from gossamer.members.settings import FoundingSettings
+from gossamer.recipe.loading import Recipe, recipe_tables
+from gossamer.utils.files import digest_of_files
 
 if TYPE_CHECKING:
     from gossamer.cluster.certs import Credentials

@@ -16,7 +16,6 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from gossamer.checkpoint_folders import complete, newest_whole, written_aside
 from gossamer.cluster.export import (
     Vectors,
     check_is_new,
@@ -27,13 +26,14 @@ from gossamer.cluster.export import (
 from gossamer.cluster.folder_settings import settings_in
 from gossamer.cluster.results import FINAL
 from gossamer.cluster.selection import Selection, read_label, select_models, worker_folders_of
-from gossamer.config import build_recipe, find_recipe, read_toml
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
+from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.checkpoint import VERSIONS
-from gossamer.stored_tensors import StoredTensors
 from gossamer.training.engine import Engine
+from gossamer.utils.checkpoint_folders import complete, newest_whole, written_aside
+from gossamer.utils.stored_tensors import StoredTensors
 
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 _OF_THE_DATA = ("data", "column", "hub_subset", "hub_split")

@@ -25,7 +25,7 @@ from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join import Run
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 with needs_extra("hf", "GossamerCallback"):
     TrainerCallback: Any = import_module("transformers.trainer_callback").TrainerCallback

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from gossamer.commands.running import stopping_on_signals
-from gossamer.config import Recipe, RunSettings
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method, training_of
+from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
 from gossamer.report.records import Record, differing_settings, read_records, table_rows
 from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
@@ -21,13 +21,13 @@ from gossamer.sim import simulate as simulator
 from gossamer.sim.checkpoint import saved_history
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
-from gossamer.sim.frames import frame, rounds_of
 from gossamer.sim.listener import Listener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.training.task_settings import SIZES, ProgramSettings
+from gossamer.utils.dataframes import frame, rounds_of
 
 if TYPE_CHECKING:
     from pandas import DataFrame

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from gossamer.errors import ConfigError
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 TrackerName = Literal["tensorboard", "wandb", "trackio"]
 

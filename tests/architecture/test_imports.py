@@ -54,7 +54,11 @@ MAY_IMPORT = {
 }
 
 # A layer and what it must never import.
-RECIPES = {"gossamer.config", "gossamer.preparing", "gossamer.worlds"}
+RECIPES = {
+    "gossamer.recipe.loading",
+    "gossamer.recipe.validation",
+    "gossamer.recipe.runtime_support",
+}
 COMMANDS = {"gossamer.cli", "gossamer.commands"}
 WORLDS_AND_ABOVE = {"gossamer.sim", "gossamer.cluster", "gossamer.report"} | RECIPES | COMMANDS
 NEVER = {
@@ -151,11 +155,11 @@ def test_the_import_rules_hold() -> None:
         ("sim/new.py", "from gossamer.methods.rivals import storm"),
         ("sim/new.py", "import gossamer.cluster.worker"),
         ("cluster/new.py", "from gossamer.sim.clock import VirtualLoop"),
-        ("comm/new.py", "from gossamer.config import Recipe"),
+        ("comm/new.py", "from gossamer.recipe.loading import Recipe"),
         ("outer/new.py", "from gossamer.report import tables"),
         ("mixing/new.py", "from random import shuffle"),
         ("training/new.py", "import datetime"),
-        ("config.py", "import time"),
+        ("recipe/loading.py", "import time"),
         ("report/new.py", "import pickle"),
     ],
 )

@@ -17,15 +17,15 @@ import pytest
 
 import gossamer as package
 from gossamer import cli
-from gossamer.checkpoint_folders import seal
 from gossamer.commands.compare import DEMO_METHODS
-from gossamer.config import Recipe, load_recipe, variant
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.errors import Interrupted as GossamerInterrupted
 from gossamer.methods import FactoredGossip
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import Recipe, load_recipe, variant
+from gossamer.recipe.validation import prepare
 from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.sim.listener import StopFlag
+from gossamer.utils.checkpoint_folders import seal
 
 Gossamer = Callable[..., Any]
 

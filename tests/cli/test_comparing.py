@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from gossamer.checkpoint_folders import seal
 from gossamer.commands import side_by_side
 from gossamer.commands.compare import run_comparison
 from gossamer.commands.tuning import TunedRange, propose
@@ -22,6 +21,7 @@ from gossamer.report.over_seeds import over_seeds
 from gossamer.report.statistics import SeedMean
 from gossamer.report.tables import remarks, table_cells
 from gossamer.sim.listener import StopFlag
+from gossamer.utils.checkpoint_folders import seal
 
 Gossamer = Callable[..., Any]
 

@@ -23,9 +23,9 @@ from gossamer.cluster.own_model import OwnModel
 from gossamer.cluster.results import write_final, write_summary
 from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.context import MethodState
-from gossamer.config import load_recipe
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.errors import ConfigError
+from gossamer.recipe.loading import load_recipe
 
 Command = Callable[..., Any]
 RUN = "a" * 32

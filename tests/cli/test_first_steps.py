@@ -15,11 +15,11 @@ import pytest
 
 import gossamer as gm
 from gossamer.commands.init import KINDS
-from gossamer.config import build_recipe, load_recipe
 from gossamer.errors import ConfigError
 from gossamer.methods import METHODS, PRESETS
-from gossamer.recipe_reference import reference
-from gossamer.units import (
+from gossamer.recipe.loading import build_recipe, load_recipe
+from gossamer.recipe.reference import reference
+from gossamer.utils.units import (
     format_bytes,
     format_count,
     parse_duration,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.config import load_recipe, shipped_recipes
+from gossamer.recipe.loading import load_recipe, shipped_recipes
 
 SHORT = ("--set", "train.rounds=2", "--set", "method.inner_steps=4", "--set", "train.workers=2")
 

@@ -11,9 +11,9 @@ import pytest
 
 from gossamer import cli
 from gossamer.commands.launched_program import LaunchedProgram
-from gossamer.config import build_recipe, dump_recipe, load_recipe, read_toml, variant
 from gossamer.errors import ConfigError
 from gossamer.methods import DiLoCo
+from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, read_toml, variant
 from gossamer.report.run_folder import RunFolder
 
 OWN = """

@@ -14,8 +14,8 @@ import pytest
 from gossamer.cluster.probe import MeasuredLinks
 from gossamer.commands import probe
 from gossamer.commands.compare import UNTRAINED
-from gossamer.config import build_recipe, dump_recipe, load_recipe, variant
 from gossamer.errors import ConfigError
+from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
 
 ASKED = ("plan", "--parameters", "7B", "--site", "8xH100", "--site", "8xA100", "--tokens", "140B")
 

@@ -10,7 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.config import (
+from gossamer.errors import ConfigError
+from gossamer.measure.settings import Measure
+from gossamer.methods import METHODS, PRESETS, DiLoCo, FactoredGossip, Method
+from gossamer.methods.base import training_of
+from gossamer.recipe.loading import (
     Recipe,
     RunSettings,
     TextSettings,
@@ -21,12 +25,8 @@ from gossamer.config import (
     variant,
     with_changes,
 )
-from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
-from gossamer.methods import METHODS, PRESETS, DiLoCo, FactoredGossip, Method
-from gossamer.methods.base import training_of
-from gossamer.overrides import apply_overrides, parse_value
-from gossamer.preparing import prepare
+from gossamer.recipe.overrides import apply_overrides, parse_value
+from gossamer.recipe.validation import prepare
 from gossamer.settings import Settings
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage, Partition

@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 from gossamer.commands.report import picture_of
-from gossamer.config import load_recipe
 from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.recipe.loading import load_recipe
 from gossamer.report.figures import loss_plots
 from gossamer.report.followed import FollowedRun
 from gossamer.report.page import Page

@@ -12,15 +12,21 @@ import gossamer
 from gossamer import cli
 from gossamer.commands import processes
 from gossamer.commands.own_loops import SETTINGS, of_own_loops
-from gossamer.config import Recipe, build_recipe
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.methods import METHODS
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import Recipe, build_recipe
+from gossamer.recipe.runtime_support import (
+    refuse_simulated,
+    unlaunched,
+    unmeasured,
+    unplayed,
+    unsimulated,
+)
+from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
 from gossamer.training.tasks import TASKS
-from gossamer.worlds import refuse_simulated, unlaunched, unmeasured, unplayed, unsimulated
 
 USED, NOTED, REFUSED = "used", "noted", "refused"
 EVERYWHERE = (USED, USED, USED)

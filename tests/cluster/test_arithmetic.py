@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.process import Process
-from gossamer.cluster.process_memory import returned_memory
 from gossamer.cluster.trainer import ProcessProgress, print_stacks
+from gossamer.utils.host_memory import returned_memory
 
 PATIENCE_S = 60.0
 

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.checkpoint_folders import LOCK, FolderLock, read_sealed
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
@@ -28,6 +27,7 @@ from gossamer.methods import build_method
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import LOCK, FolderLock, read_sealed
 
 RUN = "1" * 32
 JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4), Training(workers=2))

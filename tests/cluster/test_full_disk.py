@@ -19,7 +19,6 @@ from processes import Cluster
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from gossamer.checkpoint_folders import LOCK
 from gossamer.cluster.checkpoint import OWNER, WorkerCheckpoints
 from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import export_averaged
@@ -38,6 +37,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import LOCK
 
 
 @contextmanager

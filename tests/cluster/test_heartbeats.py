@@ -15,7 +15,6 @@ from test_join import PATIENCE_S, coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer import checkpoint_folders, heartbeat
 from gossamer.cluster import tensor_file
 from gossamer.cluster.clock import Clock
 from gossamer.cluster.export import save_model
@@ -25,6 +24,7 @@ from gossamer.errors import TooLate
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report
 from gossamer.members.plan import Plan
+from gossamer.utils import checkpoint_folders, heartbeat
 
 NUM_TENSORS = 6
 

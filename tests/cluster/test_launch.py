@@ -34,17 +34,17 @@ from gossamer.commands.init import KINDS
 from gossamer.commands.launch import _as_launched
 from gossamer.commands.launching import LaunchPlan, RecipeSession
 from gossamer.commands.processes import _coordinated, prepare_process, run_process
-from gossamer.config import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.members.messages import Status, WorkerStatus
 from gossamer.methods import build_method
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
+from gossamer.recipe.runtime_support import unplayed
+from gossamer.recipe.validation import prepare
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import RunFolder
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.worlds import unplayed
 
 PATIENCE_S = 240.0
 

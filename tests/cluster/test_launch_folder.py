@@ -16,18 +16,18 @@ import pytest
 from recipes import RECIPE
 
 from gossamer import cli
-from gossamer.checkpoint_folders import read_sealed, seal
 from gossamer.cluster.certs import issue
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.job import Job
 from gossamer.cluster.launch import parse_event
 from gossamer.commands.processes import run_process
-from gossamer.config import load_recipe
 from gossamer.errors import CheckpointError, TooLate
 from gossamer.methods import build_method
+from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import read_sealed, seal
 
 
 def launch(*arguments: str) -> int:

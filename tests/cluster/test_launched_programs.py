@@ -15,7 +15,6 @@ from test_launch import PATIENCE_S, wait_for
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.checkpoint_folders import FolderLock, complete, seal
 from gossamer.cluster.certs import Credentials, issue
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import SiteProgram
@@ -23,10 +22,11 @@ from gossamer.cluster.settings import ClusterSettings
 from gossamer.commands.launched_program import ProgramSession, new_run, stopped_run
 from gossamer.commands.placing import Needs, _issued, places_of
 from gossamer.commands.status import _certificates_of
-from gossamer.config import build_recipe
 from gossamer.errors import ConfigError
 from gossamer.members.seats import Seat
+from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
+from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
 
 PROGRAM = str(Path(__file__).with_name("site_program.py"))
 ASKED = ["--method", "diloco:inner_steps=1", "--workers", "2", "--rounds", "6"]

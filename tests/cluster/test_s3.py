@@ -12,9 +12,9 @@ import pytest
 from test_checkpoints import save
 from test_url_copies import copy_now, copy_of
 
-from gossamer.checkpoint_folders import complete
 from gossamer.cluster import url_copy
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.checkpoint_folders import complete
 
 
 @pytest.fixture

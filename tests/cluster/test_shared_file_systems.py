@@ -15,12 +15,12 @@ from safetensors.torch import save_file
 from test_checkpoints import JOB, names, save, trained
 
 import gossamer as gm
-from gossamer import stored_tensors
-from gossamer.checkpoint_folders import LOCK, FolderLock, complete, is_locked
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.report.run_folder import claim_folder
 from gossamer.sim.listener import Listener
-from gossamer.stored_tensors import StoredTensors
+from gossamer.utils import stored_tensors
+from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete, is_locked
+from gossamer.utils.stored_tensors import StoredTensors
 
 
 def in_use(folder: Path) -> list[str]:

@@ -27,10 +27,10 @@ from gossamer.comm.donation import digest
 from gossamer.comm.letters import LOST
 from gossamer.comm.state import shared_tensors
 from gossamer.commands.launching import first_round
-from gossamer.config import load_recipe
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.simulate import simulate
 

@@ -22,12 +22,12 @@ from test_join import coordinator
 from torch import nn
 
 import gossamer as gm
-from gossamer.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.cluster import url_copy
 from gossamer.cluster.checkpoint import WorkerCheckpoints
 from gossamer.cluster.url_copy import Home, UrlCopy
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.files import refuse_url
+from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
+from gossamer.utils.files import refuse_url
 
 
 def work(address: str, url: str, folder: Path, rounds: int) -> None:

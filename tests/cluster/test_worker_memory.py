@@ -16,14 +16,14 @@ import pytest
 import torch
 from processes import Cluster
 
-from gossamer.cluster.process_memory import return_freed_memory
 from gossamer.cluster.tensor_file import CLOSES, Aside
+from gossamer.utils.host_memory import return_freed_memory
 
 PROGRAM = """
 import json, sys
 import numpy as np
 from pathlib import Path
-from gossamer.cluster.process_memory import return_freed_memory
+from gossamer.utils.host_memory import return_freed_memory
 
 def rss():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096

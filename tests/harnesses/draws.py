@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from gossamer.seeding import stream
+from gossamer.utils.seeding import stream
 
 T = TypeVar("T")
 

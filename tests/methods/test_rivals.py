@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 import gossamer as gm
-from gossamer.config import build_recipe, dump_recipe, load_recipe, variant
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import (
@@ -31,7 +30,8 @@ from gossamer.methods import (
     Storm,
 )
 from gossamer.methods.base import training_of
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
+from gossamer.recipe.validation import prepare
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network

@@ -9,12 +9,12 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.config import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
 from gossamer.methods.gasloc_first import FirstGASLoC
 from gossamer.migrations.notices import tell
+from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.training.problems import TinyMLP
 
 REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld = "cluster"\n'

@@ -18,8 +18,8 @@ from safetensors.torch import load_file
 from gossamer import cli
 from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.coordinator import Coordinator
-from gossamer.config import load_recipe
 from gossamer.deployment import coordinator_of, job_of
+from gossamer.recipe.loading import load_recipe
 from gossamer.training.causal_settings import CausalLMSettings
 from gossamer.training.settings import Training
 

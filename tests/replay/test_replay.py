@@ -17,11 +17,11 @@ from gossamer import cli
 from gossamer.cluster import tape
 from gossamer.cluster.job import Job
 from gossamer.commands.replay import _changed, _simulate
-from gossamer.config import build_recipe
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.members.context import WorkerContext
 from gossamer.methods import METHODS, LocalSGD
-from gossamer.preparing import Prepared
+from gossamer.recipe.loading import build_recipe
+from gossamer.recipe.validation import Prepared
 from gossamer.replay.conductor import Replay, ReplayedWorker
 from gossamer.replay.faults import TapedRun
 from gossamer.replay.tapes import TapedPart, parts_of, read_tapes

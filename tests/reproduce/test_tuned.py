@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.config import Recipe, build_recipe
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.reproduce import tuned
 from gossamer.reproduce.findings import findings_of
 from gossamer.reproduce.tuned import (

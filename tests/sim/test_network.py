@@ -31,7 +31,7 @@ from gossamer.sim.sharing import (
     _max_min_rates_vectorised,
     max_min_rates,
 )
-from gossamer.units import parse_rate
+from gossamer.utils.units import parse_rate
 
 MB = 1_000_000
 TAG = Tag("test", 0)

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from safetensors import SafetensorError
 
 import stops
-from gossamer.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, ConfigError, Interrupted, RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import (
@@ -45,6 +44,7 @@ from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import read_sealed, seal
 from stops import assert_same, stopped_again_and_again
 
 METHODS: list[Method] = [

@@ -11,7 +11,6 @@ import torch
 
 import stops
 from gossamer import cli
-from gossamer.checkpoint_folders import read_sealed
 from gossamer.errors import Interrupted
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.report.run_folder import RunFolder
@@ -22,6 +21,7 @@ from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses.accounts import AccountedDiLoCo
 
 H, M, ROUNDS = 4, 4, 7

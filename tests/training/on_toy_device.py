@@ -33,12 +33,11 @@ from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.commands.launching import LaunchPlan, Measurer
-from gossamer.config import load_recipe
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
+from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
-from gossamer.seeding import torch_stream
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -50,6 +49,7 @@ from gossamer.training.images import ImageTask
 from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.text import TextTask
+from gossamer.utils.seeding import torch_stream
 from toy_device import Module, ToyTensor, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])

@@ -11,12 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.commands.running import simulate_prepared
-from gossamer.config import build_recipe
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, LocalSGD, build_method
-from gossamer.preparing import prepare
-from gossamer.seeding import torch_stream
+from gossamer.recipe.loading import build_recipe
+from gossamer.recipe.validation import prepare
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener, StopFlag
@@ -26,6 +25,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.text import TextTask
+from gossamer.utils.seeding import torch_stream
 
 CRASH = Faults(crashes=(CrashAt(worker=1, start=0.9, return_after=1.0),))
 SETTINGS = {

@@ -22,9 +22,9 @@ import torch
 from huggingface_hub.utils import filter_repo_objects
 
 import gossamer as gm
-from gossamer.config import load_recipe
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
+from gossamer.recipe.loading import load_recipe
 from gossamer.training import token_files
 from gossamer.training.causal_lm import CausalLMTask, exported_writer, find_model
 from gossamer.training.corpus import Corpus, Piece, TextFiles

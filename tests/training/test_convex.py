@@ -13,10 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.config import build_recipe
 from gossamer.errors import ConfigError
 from gossamer.methods import LocalSGD
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import build_recipe
+from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
 from gossamer.training.convex import BLOCK_STEPS, Convex, HardConvex
 from gossamer.training.finite_sums import FiniteSum, LeastSquares, LogisticRegression

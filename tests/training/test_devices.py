@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.config import build_recipe, dump_recipe, load_recipe
 from gossamer.errors import ConfigError
+from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training import devices, memory

@@ -18,7 +18,6 @@ from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, LocalSGD, Method
-from gossamer.seeding import derive_seed, torch_stream
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.testing import run_workers
@@ -27,6 +26,7 @@ from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.training.text import TextTask
+from gossamer.utils.seeding import derive_seed, torch_stream
 
 AT_THE_END = Measure(every=0)
 

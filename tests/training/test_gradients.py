@@ -16,7 +16,6 @@ from gossamer.cluster.own_model import OwnModel
 from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.seeding import torch_stream
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults, SlowPhase
 from gossamer.testing import run_workers
@@ -25,6 +24,7 @@ from gossamer.training.problems import Quadratic, TinyMLP, Vector
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
+from gossamer.utils.seeding import torch_stream
 
 
 class Noisy:

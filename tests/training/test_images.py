@@ -15,12 +15,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
-from gossamer.config import build_recipe, dump_recipe
 from gossamer.deployment import _about_task, job_of
 from gossamer.errors import ConfigError
 from gossamer.methods import DiLoCo, LocalSGD
-from gossamer.preparing import prepare
-from gossamer.seeding import torch_stream
+from gossamer.recipe.loading import build_recipe, dump_recipe
+from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
 from gossamer.training import images as images_module
 from gossamer.training.buffers import BufferLayout
@@ -30,6 +29,7 @@ from gossamer.training.image_models import RESNETS, ConvNet, build_model
 from gossamer.training.images import ImageTask, PixelSource
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Predicts, Prepares, Scores, Task
+from gossamer.utils.seeding import torch_stream
 
 Pairs = list[tuple[Any, Any]]
 

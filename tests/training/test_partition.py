@@ -10,13 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import stream
 from gossamer.training.partition import (
     _log_gamma_variate,
     permutation,
     split_dirichlet,
     split_iid,
 )
+from gossamer.utils.seeding import stream
 
 
 @given(count=st.integers(1, 500), workers=st.integers(1, 20), seed=st.integers(0, 2**62))

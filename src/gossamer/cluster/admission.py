@@ -11,7 +11,6 @@ from gossamer.cluster.addresses import dial, is_loopback, is_wildcard, split_add
 from gossamer.cluster.certs import place_of
 from gossamer.cluster.connections import common_name_of
 from gossamer.errors import ConfigError
-from gossamer.fingerprint import fingerprint, first_difference
 from gossamer.members.messages import (
     JoinRequest,
     MalformedMessage,
@@ -21,6 +20,7 @@ from gossamer.members.messages import (
     decode,
 )
 from gossamer.members.plan import EventRefused, Plan
+from gossamer.utils.fingerprint import fingerprint, first_difference
 
 _log = logging.getLogger(__name__)
 

@@ -31,9 +31,9 @@ from gossamer.cluster.addresses import is_loopback, split_address
 from gossamer.cluster.expiry import AUTHORITY, ENDS_SOON
 from gossamer.cluster.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.errors import ConfigError
-from gossamer.files import write_atomically
-from gossamer.shell import gossamer_command
-from gossamer.text_files import read_text
+from gossamer.utils.files import write_atomically
+from gossamer.utils.shell import gossamer_command
+from gossamer.utils.text_files import read_text
 
 COORDINATOR = "coordinator"
 VALID_FOR = timedelta(days=365)

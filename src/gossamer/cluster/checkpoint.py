@@ -18,16 +18,6 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
-from gossamer.checkpoint_folders import (
-    FolderLock,
-    check_versions,
-    complete,
-    read_sealed,
-    remove,
-    seal,
-    sweep,
-    written_aside,
-)
 from gossamer.cluster.tensor_file import write_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.donation import check_model
@@ -46,9 +36,19 @@ from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
-from gossamer.stored_tensors import StoredTensors
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import (
+    FolderLock,
+    check_versions,
+    complete,
+    read_sealed,
+    remove,
+    seal,
+    sweep,
+    written_aside,
+)
+from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 1
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last

@@ -27,7 +27,6 @@ from gossamer.cluster.connections import call_timeout_s, cancellable, open_chann
 from gossamer.cluster.handshake import tls_fault
 from gossamer.cluster.revocations import REVOKED
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
-from gossamer.fingerprint import canonical, fingerprint
 from gossamer.members.messages import (
     MAX_MESSAGE_BYTES,
     Accepted,
@@ -56,6 +55,7 @@ from gossamer.members.messages import (
     encode,
 )
 from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED, UNDECIDED
+from gossamer.utils.fingerprint import canonical, fingerprint
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator can be told of the run by `Restore`

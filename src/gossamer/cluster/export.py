@@ -12,16 +12,16 @@ import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from gossamer.checkpoint_folders import is_empty, written_aside
 from gossamer.cluster.job import Job
 from gossamer.cluster.selection import select_models
 from gossamer.cluster.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.heartbeat import beating_while_written
 from gossamer.mixing.merge import mean_of
-from gossamer.stored_tensors import StoredTensors
 from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
+from gossamer.utils.checkpoint_folders import is_empty, written_aside
+from gossamer.utils.heartbeat import beating_while_written
+from gossamer.utils.stored_tensors import StoredTensors
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossamer.checkpoint_folders import complete
 from gossamer.cluster.checkpoint import SyncerCheckpoints
 from gossamer.cluster.selection import read_label
 from gossamer.cluster.tape import TAPE
 from gossamer.cluster.url_copy import METRICS
+from gossamer.utils.checkpoint_folders import complete
 
 
 class FolderSettings(NamedTuple):

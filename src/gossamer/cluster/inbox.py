@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossamer.cluster.limits import Limits
-from gossamer.cluster.process_memory import returned_memory
 from gossamer.cluster.wire import Header, Reason, Refused
 from gossamer.comm.mailbox import Key, Mailbox, Parcel
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
+from gossamer.utils.host_memory import returned_memory
 
 _CONTROL_UNTAKEN = 16 << 20
 

@@ -54,7 +54,7 @@ from gossamer.errors import ConfigError
 from gossamer.members.messages import LONGEST_BUSY_S, Reserved, Status
 from gossamer.methods.base import Method
 from gossamer.training.settings import Training
-from gossamer.units import parse_duration
+from gossamer.utils.units import parse_duration
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -12,7 +12,7 @@ from typing import Any
 
 from gossamer.cluster.book import Book
 from gossamer.errors import UnknownVersion
-from gossamer.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 
 KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are told in people's words too
 

@@ -19,7 +19,7 @@ from gossamer.cluster.keeper import REFUSED
 from gossamer.cluster.launch import Child, Programs, StartedProcess, Tell
 from gossamer.cluster.programs import Program
 from gossamer.errors import ConfigError
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
 News = tuple[list[tuple[str, dict[str, Any]]], int | None, str]

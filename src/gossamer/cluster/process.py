@@ -32,7 +32,6 @@ from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer, print_stack
 from gossamer.cluster.transport import GrpcTransport
 from gossamer.cluster.url_copy import Home, UrlCopy
 from gossamer.cluster.wait_notes import WaitNotes
-from gossamer.collector import light_collector
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
@@ -44,6 +43,7 @@ from gossamer.members.peers import Peers
 from gossamer.members.plan import NEWCOMERS_MAX
 from gossamer.members.seats import Offer
 from gossamer.training.devices import current_device, device_thread, numerics_of
+from gossamer.utils.gc_tuning import light_collector
 
 Events = Callable[[str, dict[str, Any]], None]
 Work = Job | OwnWork

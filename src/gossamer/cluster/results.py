@@ -6,11 +6,11 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gossamer.checkpoint_folders import remove
 from gossamer.cluster.tensor_file import write_tensors
 from gossamer.cluster.url_copy import UrlCopy
-from gossamer.files import to_json, write_atomically
 from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.files import to_json, write_atomically
 
 FINAL, SUMMARY = "final.safetensors", "summary.json"
 

@@ -14,9 +14,9 @@ from pathlib import Path
 from pydantic import BaseModel, ConfigDict
 
 from gossamer.errors import ConfigError
-from gossamer.files import write_atomically
 from gossamer.members.messages import Counter, Short
-from gossamer.text_files import read_text
+from gossamer.utils.files import write_atomically
+from gossamer.utils.text_files import read_text
 
 REVOKED_FILE = "revoked.json"
 REVOKED = "revoked"  # the code of the refusal, and the cause of the loss

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossamer.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.cluster.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
 from gossamer.cluster.results import FINAL, read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.members.seats import Seat, rounds_to_go_on_from
+from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 
 _log = logging.getLogger(__name__)
 

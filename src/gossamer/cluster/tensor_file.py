@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.wire import raw_bytes
-from gossamer.stored_tensors import DTYPE_NAMES, StoredTensors
+from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
 
 _ALIGNMENT = 8
 _PIECE_BYTES = 4 << 20  # written at a time

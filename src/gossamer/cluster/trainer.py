@@ -18,17 +18,17 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from gossamer.cluster.own_model import OwnModel
-from gossamer.cluster.process_memory import return_unused_memory
 from gossamer.comm.context import TrainReport
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.heartbeat import beat, listening
 from gossamer.members.messages import Busy
 from gossamer.members.participant import Stopped
 from gossamer.members.progress import Progress
 from gossamer.training.devices import Sideline
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
+from gossamer.utils.heartbeat import beat, listening
+from gossamer.utils.host_memory import return_unused_memory
 
 R = TypeVar("R")
 

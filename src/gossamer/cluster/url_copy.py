@@ -13,7 +13,10 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer.checkpoint_folders import (
+from gossamer.cluster.checkpoint import SCHEMA_VERSION
+from gossamer.cluster.url_store import UrlStore
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.checkpoint_folders import (
     STATE,
     appear,
     check_version,
@@ -22,10 +25,7 @@ from gossamer.checkpoint_folders import (
     read_sealed,
     remove,
 )
-from gossamer.cluster.checkpoint import SCHEMA_VERSION
-from gossamer.cluster.url_store import UrlStore
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.urls import HIDDEN, split_query, without_secrets
+from gossamer.utils.urls import HIDDEN, split_query, without_secrets
 
 TOLD_EVERY_S = 30.0  # between warnings while a process waits for its copies
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results

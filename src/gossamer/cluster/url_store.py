@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.shell import install_command
-from gossamer.urls import scrubbed, without_secrets
+from gossamer.utils.shell import install_command
+from gossamer.utils.urls import scrubbed, without_secrets
 
 _S3 = ("s3", "s3a")
 _WITH_BUCKETS = (*_S3, "gs", "gcs", "abfs", "abfss", "az", "oss", "oci")

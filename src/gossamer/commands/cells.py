@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from gossamer.commands.stopping import leave_signals_to_parent, signals_held_back
 from gossamer.errors import RunFailed
+from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 if TYPE_CHECKING:
     from gossamer.reproduce.findings import Findings, Value

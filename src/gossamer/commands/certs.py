@@ -9,7 +9,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, print_json, print_note
 from gossamer.errors import ConfigError
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 
 def certs(

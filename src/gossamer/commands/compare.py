@@ -25,12 +25,12 @@ from gossamer.commands.options import (
     print_note,
 )
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
     from gossamer.report.comparison import ComparedRun, Comparison, Tuning
 
 # Label, and how the method is written. The paper's subset (embedding, head, two layers) is 43 % of
@@ -133,7 +133,7 @@ def compare(
 
         gossamer compare --resume runs/compare-1
     """
-    from gossamer.config import load_recipe
+    from gossamer.recipe.loading import load_recipe
     from gossamer.report.comparison import Comparison, Tuning, entries_of
 
     if resume is not None:
@@ -187,7 +187,7 @@ def points_of(sweeps: Sequence[str]) -> list[tuple[str, ...]]:
 
     Raises `ConfigError` for one that is not KEY=A,B,...
     """
-    from gossamer.overrides import split_outside_brackets
+    from gossamer.recipe.overrides import split_outside_brackets
 
     axes = []
     for text in sweeps:
@@ -226,7 +226,7 @@ def plan_time(
 
         gossamer plan time demo --set network.bandwidth=1Gbit/s --method diloco
     """
-    from gossamer.config import load_recipe
+    from gossamer.recipe.loading import load_recipe
     from gossamer.report.comparison import Comparison, entries_of
 
     base = load_recipe(recipe, [*(changes or []), *UNTRAINED])
@@ -240,9 +240,9 @@ def _suitable(base: Recipe) -> list[str]:
 
     Raises `ConfigError` where there is none.
     """
-    from gossamer.config import variant
     from gossamer.plan.estimate import all_methods
-    from gossamer.preparing import prepare
+    from gossamer.recipe.loading import variant
+    from gossamer.recipe.validation import prepare
 
     found, refused = [], dict[str, str]()
     for name in all_methods():
@@ -272,7 +272,7 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
     """
     count = len(DEMO_METHODS)
     print_note(f"loading torch, then training with {count} methods: a few minutes")
-    from gossamer.config import load_recipe  # and torch with it, which alone takes seconds
+    from gossamer.recipe.loading import load_recipe  # and torch with it, which alone takes seconds
     from gossamer.report.comparison import ComparedRun, Comparison
 
     with resources.as_file(resources.files("gossamer") / "data" / "demo.toml") as path:
@@ -289,7 +289,7 @@ def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | Non
     """Raise `ConfigError` for what is wrong with any of the runs, before the first starts."""
     from gossamer.commands.running import check_simulated
     from gossamer.commands.tuning import TunedRange, import_optuna
-    from gossamer.preparing import prepare
+    from gossamer.recipe.validation import prepare
 
     check_simulated(base, "`launch` for each method")
     ends: list[tuple[str, ...]] = [()]
@@ -319,12 +319,12 @@ def run_comparison(
 
     Raises `RunFailed` where no run has learned anything.
     """
-    from gossamer.checkpoint_folders import FolderLock
     from gossamer.commands.running import stopping_on_signals
     from gossamer.commands.side_by_side import Runner
     from gossamer.commands.tuning import tune
     from gossamer.report.comparison import resume_command
     from gossamer.report.tables import comparison_table, stdout_console
+    from gossamer.utils.checkpoint_folders import FolderLock
 
     lock = FolderLock(comparison.path)  # a second --resume would begin the runs of this one anew
     try:

@@ -48,7 +48,7 @@ def export(
         gossamer export runs/gathered --out model
     """
     from gossamer.exporting import export_run
-    from gossamer.files import SCHEMA_VERSION, refuse_url
+    from gossamer.utils.files import SCHEMA_VERSION, refuse_url
 
     refuse_url(folder, "FOLDER")
     out = out or folder / "export"

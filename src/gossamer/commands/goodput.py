@@ -98,13 +98,13 @@ def findings(content: dict[str, Any]) -> list[Findings]:
 
 
 def _count(text: str) -> float:
-    from gossamer.units import parse_count
+    from gossamer.utils.units import parse_count
 
     return _parsed("--chips", parse_count, text)
 
 
 def _seconds(text: str) -> float:
-    from gossamer.units import parse_duration
+    from gossamer.utils.units import parse_duration
 
     return _parsed("--step-time", parse_duration, text)
 
@@ -181,7 +181,7 @@ def _name(learners: int) -> str:
 
 def _table(name: str, rows: list[dict[str, Any]]) -> Findings:
     from gossamer.reproduce.findings import Findings
-    from gossamer.units import format_count
+    from gossamer.utils.units import format_count
 
     chips = dict.fromkeys(format_count(row["chips"]) for row in rows)
     cells: dict[str, list[str]] = {}
@@ -193,7 +193,7 @@ def _table(name: str, rows: list[dict[str, Any]]) -> Findings:
 
 
 def _remarks(content: dict[str, Any]) -> list[str]:
-    from gossamer.units import format_count
+    from gossamer.utils.units import format_count
 
     lines = []
     if (cell := content["largest_deviation"]) is not None:

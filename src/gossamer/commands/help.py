@@ -9,7 +9,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 from gossamer.errors import ConfigError
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 PROGRAM = "gossamer.program"  # in a context's `meta`: the words after `--`
 
@@ -75,7 +75,7 @@ def refusal(error: Any) -> str:
     parameters = [] if context is None else context.command.params
     known = {option for parameter in parameters for option in parameter.opts}
     if "--set" in known and (option := getattr(error, "option_name", None)):
-        from gossamer.recipe_reference import key_of
+        from gossamer.recipe.reference import key_of
 
         if (key := key_of(option.lstrip("-").replace("-", "_"))) is not None:
             return f"no option {option}; change this setting with --set {key}=..."

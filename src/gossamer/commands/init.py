@@ -12,7 +12,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, complete_from, print_json, print_note
 from gossamer.errors import ConfigError, nearest
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 _DATA = Path(__file__).parents[1] / "data"
 EXAMPLES = "examples"  # the programs that the documentation speaks of
@@ -125,7 +125,7 @@ def _example_files() -> dict[Path, str]:
 
 def _write(files: dict[Path, str], command: str | None = None, *, json: bool) -> None:
     """Write new files, all or none, and print their names and the command that runs them."""
-    from gossamer.files import SCHEMA_VERSION, write_atomically
+    from gossamer.utils.files import SCHEMA_VERSION, write_atomically
 
     there = [str(path) for path in files if path.exists()]
     if there:

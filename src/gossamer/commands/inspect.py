@@ -26,7 +26,7 @@ from gossamer.commands.options import (
     shipped_names,
 )
 from gossamer.errors import ConfigError, GossamerError, nearest
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 SHAKESPEARE_SHA256 = "78a72a12249abd2727f764acfa223b759135f8143c58692e80180d719114d5b8"
 
@@ -58,10 +58,10 @@ def recipes(
 
         gossamer recipes --reference
     """
-    from gossamer.config import shipped_recipes
+    from gossamer.recipe.loading import shipped_recipes
 
     if reference:
-        from gossamer.recipe_reference import reference as text_of_reference
+        from gossamer.recipe.reference import reference as text_of_reference
 
         if name is not None or json:
             raise ConfigError(
@@ -230,7 +230,7 @@ def _version_of(package: str) -> str:
 
 
 def _memory() -> str:
-    from gossamer.units import format_bytes
+    from gossamer.utils.units import format_bytes
 
     if not hasattr(os, "sysconf") or "SC_PHYS_PAGES" not in os.sysconf_names:
         return "unknown"
@@ -277,7 +277,7 @@ def _check_writing() -> str:
 
 
 def _check_disk() -> str:
-    from gossamer.units import format_bytes
+    from gossamer.utils.units import format_bytes
 
     free = shutil.disk_usage(Path.cwd()).free
     if free < 1e9:
@@ -288,8 +288,8 @@ def _check_disk() -> str:
 
 
 def _check_simulation() -> str:
-    from gossamer.config import build_recipe
-    from gossamer.preparing import prepare
+    from gossamer.recipe.loading import build_recipe
+    from gossamer.recipe.validation import prepare
     from gossamer.sim.simulate import simulate
 
     tables = {

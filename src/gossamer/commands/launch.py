@@ -20,15 +20,15 @@ from gossamer.commands.options import (
 )
 from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError
-from gossamer.files import PROGRAM_JSON
-from gossamer.shell import gossamer_command
-from gossamer.worlds import unplayed
+from gossamer.recipe.runtime_support import unplayed
+from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
     from gossamer.commands.launching import LaunchPlan
     from gossamer.commands.placing import On
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
 
 # What may change when a run is continued; the workers' number, as newcomers take a donor's state.
 RESUMABLE_CHANGES = (
@@ -220,7 +220,7 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     from gossamer.commands.launching import LaunchPlan, clear, first_round
     from gossamer.commands.train import check_end, resumed_recipe
     from gossamer.deployment import job_of
-    from gossamer.preparing import prepare
+    from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
     folder = RunFolder(path)

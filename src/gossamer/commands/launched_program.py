@@ -11,7 +11,6 @@ from typing import Any
 
 from pydantic import Field
 
-from gossamer.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.cluster.export import worker_folder
 from gossamer.cluster.placement import Placement
 from gossamer.cluster.programs import Program, SiteProgram
@@ -20,11 +19,10 @@ from gossamer.commands.launching import STORE, clear, first_round
 from gossamer.commands.own_loops import SETTINGS, of_own_loops
 from gossamer.commands.placing import Needs, On, Places, places_of
 from gossamer.commands.session import Session, follow
-from gossamer.config import Recipe
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.files import PROGRAM_JSON, to_json, write_atomically
 from gossamer.members.messages import Status
+from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import (
     RunFolder,
@@ -34,6 +32,8 @@ from gossamer.report.run_folder import (
     read_json_object,
 )
 from gossamer.settings import Settings
+from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
+from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
 
 PATIENCE_S = 10.0  # for programs that have done the last round, before it is said who is waited for
 

@@ -19,12 +19,11 @@ from gossamer.cluster.results import FINAL
 from gossamer.cluster.selection import select_models
 from gossamer.commands.placing import Places
 from gossamer.commands.session import Session
-from gossamer.config import Recipe
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
-from gossamer.files import SCHEMA_VERSION
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.members.messages import Role
+from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import sample_lines
 from gossamer.report.run_folder import RunFolder, check_folder_version
@@ -32,7 +31,8 @@ from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.memory import free_bytes
-from gossamer.units import format_bytes
+from gossamer.utils.files import SCHEMA_VERSION
+from gossamer.utils.units import format_bytes
 
 R = TypeVar("R")
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from gossamer.measure.sensitivity import SensitivityResult
-    from gossamer.preparing import Prepared
+    from gossamer.recipe.validation import Prepared
     from gossamer.training.generate import Writer
 
 RunArgument = Annotated[Path, typer.Argument(metavar="RUN", help="Folder of a finished run.")]
@@ -115,8 +115,8 @@ def sensitivity(
 
         gossamer sensitivity demo --set method.name=GlobalM1 --rounds 3 --out subset.toml
     """
-    from gossamer.files import write_atomically
     from gossamer.measure.sensitivity import propose_subset, recipe_fragment
+    from gossamer.utils.files import write_atomically
 
     if not 0 < share <= 1:
         raise ConfigError(f"--share must be above 0 and at most 1; got {share}")
@@ -157,7 +157,7 @@ class _Trained:
 
 
 def _of_run(path: Path) -> _Trained:
-    from gossamer.preparing import prepare
+    from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
     folder = RunFolder(path)
@@ -172,8 +172,8 @@ def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Tra
         simulate_prepared,
         stopping_on_signals,
     )
-    from gossamer.config import load_recipe
-    from gossamer.preparing import prepare
+    from gossamer.recipe.loading import load_recipe
+    from gossamer.recipe.validation import prepare
     from gossamer.report.progress import Display
 
     if rounds is not None:

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from gossamer.errors import ConfigError
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 
 def complete_from(names: Callable[[], Iterable[str]]) -> Callable[[str], list[str]]:
@@ -91,7 +91,7 @@ def check_ending(option: str, file: Path | None, *endings: str) -> None:
 
 def print_json(content: dict[str, Any]) -> None:
     """The machine form of a command's result, on stdout."""
-    from gossamer.files import to_json
+    from gossamer.utils.files import to_json
 
     sys.stdout.write(to_json(content, indent=2) + "\n")
 

@@ -10,7 +10,7 @@ from gossamer.errors import ConfigError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
 
 # What such a run can be told by --set.
 SETTINGS = (
@@ -47,8 +47,8 @@ def of_own_loops(
     Raises `ConfigError` for others, and for a method that needs to know the model.
     """
     from gossamer.cluster.job import DEADLINE_S, own_configuration
-    from gossamer.config import build_recipe, variant
-    from gossamer.overrides import apply_overrides
+    from gossamer.recipe.loading import build_recipe, variant
+    from gossamer.recipe.overrides import apply_overrides
 
     for change in changes:
         key = change.partition("=")[0].strip()

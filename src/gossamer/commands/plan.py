@@ -167,12 +167,12 @@ def _check_methods(names: list[str]) -> None:
 
 
 def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Question:
-    from gossamer.overrides import apply_overrides
     from gossamer.plan.question import build_question
+    from gossamer.recipe.overrides import apply_overrides
 
     values = {}
     if file is not None:
-        from gossamer.config import read_toml
+        from gossamer.recipe.loading import read_toml
 
         if not file.is_file():
             raise ConfigError(
@@ -241,7 +241,7 @@ def _words(
 ) -> list[str]:
     """Return the recommendation and what belongs to it, a line each."""
     from gossamer.plan.decision import faster_without_loss
-    from gossamer.units import format_bytes, format_count, format_duration
+    from gossamer.utils.units import format_bytes, format_count, format_duration
 
     best, first = decision.best, decision.sites[0]
     lines = []
@@ -299,7 +299,7 @@ def _listed(title: str, parts: list[str]) -> str:
 
 
 def _costs(found: RunEstimate | Alone) -> str:
-    from gossamer.units import format_duration
+    from gossamer.utils.units import format_duration
 
     money = "" if found.cost is None else f" for {found.cost:,.0f}"
     room = "" if found.fits else " (if it had the memory)"
@@ -312,7 +312,7 @@ def _busy(found: RunEstimate) -> str:
 
 def _changed(question: Question, change: Change) -> str:
     from gossamer.plan.decision import ALONE
-    from gossamer.units import write_rate
+    from gossamer.utils.units import write_rate
 
     better = "one site alone" if change.method == ALONE else change.method or "none"
     if change.what == "inner_steps":
@@ -330,7 +330,7 @@ def _changed(question: Question, change: Change) -> str:
 
 
 def _assumptions(question: Question) -> str:
-    from gossamer.units import format_count
+    from gossamer.utils.units import format_count
 
     shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
     speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak"
@@ -351,7 +351,7 @@ def _table(question: Question, estimates: list[RunEstimate]) -> Any:
     from rich import box
     from rich.table import Table
 
-    from gossamer.units import format_bytes, format_duration
+    from gossamer.utils.units import format_bytes, format_duration
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
     table.add_column("method", no_wrap=True)

@@ -12,7 +12,7 @@ import typer
 from gossamer.commands.options import JsonOption, check_ending, print_json, print_note
 from gossamer.commands.processes import CertsOption, require_cluster_extra
 from gossamer.errors import ConfigError
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -130,7 +130,7 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
 
     from gossamer.plan.links import network_of_pairs
     from gossamer.report.run_folder import write_file
-    from gossamer.units import WITH_UNITS, parse_duration
+    from gossamer.utils.units import WITH_UNITS, parse_duration
 
     rates = [[float(f"{rate * 8:.3g}") / 8 for rate in row] for row in measured.rates]
     # Read from text, as a recipe is: only such a number is written back as it was, "5.1ms".

@@ -26,18 +26,18 @@ from gossamer.commands.options import (
     print_note,
 )
 from gossamer.commands.own_loops import SETTINGS, of_own_loops
-from gossamer.commands.stopping import handling_signals
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
-from gossamer.files import refuse_url
+from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
-from gossamer.shell import gossamer_command, needs_extra
-from gossamer.worlds import of_the_coordinator, unlaunched, unmeasured, unplayed
+from gossamer.utils.files import refuse_url
+from gossamer.utils.shell import gossamer_command, needs_extra
+from gossamer.utils.signals import handling_signals
 
 if TYPE_CHECKING:
     from gossamer.cluster.connections import ProcessLink
     from gossamer.cluster.process import Events, Process
-    from gossamer.config import Recipe
     from gossamer.members.messages import Role, Status
+    from gossamer.recipe.loading import Recipe
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"
 
@@ -345,7 +345,7 @@ def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
     require_cluster_extra()
     import torch
 
-    from gossamer.cluster.process_memory import return_freed_memory
+    from gossamer.utils.host_memory import return_freed_memory
 
     return_freed_memory()
     _check_writable(out)
@@ -464,8 +464,8 @@ def _log_with_times() -> None:
 
 def load_cluster_recipe(path: Path, changes: list[str]) -> Recipe:
     """A recipe, checked as one for the cluster world. Raises `ConfigError`."""
-    from gossamer.config import load_recipe
-    from gossamer.preparing import prepare
+    from gossamer.recipe.loading import load_recipe
+    from gossamer.recipe.validation import prepare
 
     recipe = load_recipe(path, [*changes, "run.world=cluster"])
     prepare(recipe)

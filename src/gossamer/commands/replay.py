@@ -21,7 +21,7 @@ from gossamer.errors import ConfigError, RunFailed
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
     from gossamer.replay.conductor import ReplayedWorker
     from gossamer.replay.faults import TapedRun
     from gossamer.replay.tapes import TapedPart
@@ -114,8 +114,8 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
     """Return the run's recipe. Raises `ConfigError` where it, or its data, is another."""
     from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
-    from gossamer.fingerprint import canonical, first_difference
     from gossamer.report.run_folder import RunFolder
+    from gossamer.utils.fingerprint import canonical, first_difference
 
     if path is None and not (run / "config.toml").is_file():
         raise ConfigError(
@@ -132,7 +132,7 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
 
 def _changed(kept: Recipe, changes: list[str]) -> Recipe:
     """Return the recipe of another run with the same course of events."""
-    from gossamer.config import first_difference, with_changes
+    from gossamer.recipe.loading import first_difference, with_changes
 
     asked = with_changes(kept, changes)
     for key in OF_THE_COURSE:
@@ -298,7 +298,7 @@ def _simulate(
     """Simulate the run with its other faults, as the workers would have acted otherwise."""
     from gossamer.commands.train import train_and_tell
     from gossamer.deployment import job_of
-    from gossamer.preparing import prepare
+    from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
     for number in without:

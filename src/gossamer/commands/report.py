@@ -72,11 +72,11 @@ def report(
 
         gossamer report runs/demo-1 --pdf demo.pdf
     """
-    from gossamer.files import SCHEMA_VERSION
     from gossamer.report.chrome_trace import chrome_trace
     from gossamer.report.records import read_records, table_rows
     from gossamer.report.run_folder import write_file
     from gossamer.report.tables import comparison_table, stdout_console
+    from gossamer.utils.files import SCHEMA_VERSION
 
     out, png = report_files(runs[0], out, png, plots=plots)
     check_ending("--out", out, ".html")

@@ -14,7 +14,7 @@ from gossamer.commands.cells import print_findings, usable_cores
 from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
 
 if TYPE_CHECKING:
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
     from gossamer.reproduce.findings import PublishedTable
 
 RESULTS = Path("runs") / "reproduce.jsonl"
@@ -146,7 +146,7 @@ class Pace:
 
     def show(self, num_done: int, num_runs: int, newest: str) -> None:
         """Print a line on stderr."""
-        from gossamer.units import format_duration
+        from gossamer.utils.units import format_duration
 
         if not 0 <= self._before < num_done:  # the first pass of a comparison
             self._begun, self._before = time.monotonic(), num_done

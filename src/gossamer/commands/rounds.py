@@ -39,7 +39,7 @@ def plan_rounds(
     """
     from gossamer.measure.round_complexity import plan_rounds as needed_rounds
     from gossamer.report.tables import stdout_console
-    from gossamer.units import parse_count
+    from gossamer.utils.units import parse_count
 
     try:
         count = parse_count(samples)
@@ -70,7 +70,7 @@ def _as_json(plan: RoundPlan) -> dict[str, Any]:
 
 def _table(plan: RoundPlan) -> Table:
     from gossamer.report.tables import plain_table
-    from gossamer.units import format_count
+    from gossamer.utils.units import format_count
 
     title = f"N = {format_count(plan.samples)} samples, M = {plan.workers} workers"
     averaged = "model vectors\naveraged"

@@ -14,21 +14,21 @@ from typing import Any
 import torch
 
 from gossamer.commands.options import print_note
-from gossamer.commands.stopping import handling_signals
-from gossamer.config import Recipe
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.methods.base import training_of
-from gossamer.preparing import Prepared
+from gossamer.recipe.loading import Recipe
+from gossamer.recipe.runtime_support import unsimulated
+from gossamer.recipe.validation import Prepared
 from gossamer.report.progress import Display
 from gossamer.report.run_folder import FolderListener, RunFolder
-from gossamer.shell import gossamer_command
 from gossamer.sim.listener import Listener, StopFlag
 from gossamer.sim.places import count_places
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.memory import plan_memory
-from gossamer.worlds import unsimulated
+from gossamer.utils.shell import gossamer_command
+from gossamer.utils.signals import handling_signals
 
 
 def check_simulated(recipe: Recipe, instead: str) -> None:

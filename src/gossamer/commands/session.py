@@ -10,7 +10,6 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from gossamer.checkpoint_folders import complete
 from gossamer.cluster.addresses import reachable
 from gossamer.cluster.certs import place_in_words
 from gossamer.cluster.coordinator import Coordinator
@@ -24,7 +23,8 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.members.overview import note_of
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
-from gossamer.shell import gossamer_command
+from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.shell import gossamer_command
 
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included

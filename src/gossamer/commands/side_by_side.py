@@ -24,20 +24,20 @@ from typing import Any, Literal
 import torch
 from rich.console import Console
 
-from gossamer.checkpoint_folders import written_aside
 from gossamer.commands.options import print_note
 from gossamer.commands.running import carry_out, device_note
-from gossamer.commands.stopping import leave_signals_to_parent, signals_held_back
-from gossamer.config import Recipe, build_recipe, dump_recipe
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.plan.model import planned_model
-from gossamer.preparing import Prepared, prepare
+from gossamer.recipe.loading import Recipe, build_recipe, dump_recipe
+from gossamer.recipe.validation import Prepared, prepare
 from gossamer.report.comparison import ComparedRun, Comparison
 from gossamer.report.progress import Display, RunProgress
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.listener import StopFlag
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.sequences import SequenceTask
+from gossamer.utils.checkpoint_folders import written_aside
+from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 Where = Literal["local", "ray"]
 _LOOK_S = 0.5  # between two looks whether to stop

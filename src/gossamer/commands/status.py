@@ -15,9 +15,9 @@ import typer
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.files import PROGRAM_JSON
-from gossamer.shell import gossamer_command
-from gossamer.text_files import read_text
+from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.shell import gossamer_command
+from gossamer.utils.text_files import read_text
 
 if TYPE_CHECKING:
     from gossamer.cluster.certs import Credentials

@@ -96,7 +96,7 @@ def topology(
 
 def _parameters(name: str, settings: list[str], edges: Path | None) -> dict[str, Any]:
     """The graph's own settings, from `--set` and `--edges`."""
-    from gossamer.overrides import apply_overrides
+    from gossamer.recipe.overrides import apply_overrides
 
     parameters = apply_overrides({}, settings)
     if edges is None:
@@ -110,7 +110,7 @@ def _parameters(name: str, settings: list[str], edges: Path | None) -> dict[str,
 
 def _read_edges(path: Path) -> list[list[int]]:
     """Return pairs of integers, one a line; empty lines and what follows a # are left out."""
-    from gossamer.text_files import read_text
+    from gossamer.utils.text_files import read_text
 
     try:
         lines = read_text(path).split("\n")

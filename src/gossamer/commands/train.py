@@ -18,11 +18,11 @@ from gossamer.commands.options import (
     print_note,
 )
 from gossamer.errors import ConfigError
-from gossamer.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
-    from gossamer.config import Recipe
-    from gossamer.preparing import Prepared
+    from gossamer.recipe.loading import Recipe
+    from gossamer.recipe.validation import Prepared
     from gossamer.report.run_folder import RunFolder
 
 # What may change when a run is continued: nothing that its results depend on, but for rounding.
@@ -70,8 +70,8 @@ def train(
         gossamer train --resume runs/small --set train.rounds=40
     """
     from gossamer.commands.running import check_room, check_simulated
-    from gossamer.config import load_recipe
-    from gossamer.preparing import prepare
+    from gossamer.recipe.loading import load_recipe
+    from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
     checkpoint = None
@@ -139,7 +139,7 @@ def resumed_recipe(
     may_change: Sequence[str] = RESUMABLE_CHANGES,
 ) -> Recipe:
     """The recipe of a run that is to go on. Raises `ConfigError` where it would be another run."""
-    from gossamer.config import first_difference, load_recipe, with_changes
+    from gossamer.recipe.loading import first_difference, load_recipe, with_changes
 
     kept = folder.recipe()
     if recipe is not None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.overrides import parse_value
+from gossamer.recipe.overrides import parse_value
 from gossamer.report.comparison import (
     ComparedRun,
     Comparison,
@@ -22,9 +22,9 @@ from gossamer.report.comparison import (
     is_comparison,
     label_with,
 )
-from gossamer.seeding import derive_seed
-from gossamer.shell import needs_extra
 from gossamer.training.partition import permutation
+from gossamer.utils.seeding import derive_seed
+from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
     from gossamer.commands.side_by_side import Runner

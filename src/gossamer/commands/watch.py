@@ -47,8 +47,8 @@ def watch(
 
         gossamer watch 10.0.0.1:7700 --certs certs
     """
-    from gossamer.files import SCHEMA_VERSION
     from gossamer.report.serving import PageServer
+    from gossamer.utils.files import SCHEMA_VERSION
 
     newest = _follow(runs, certs)
     newest().html()  # says at once what is wrong with a run, or that a package is missing

@@ -49,10 +49,10 @@ from gossamer.members.messages import PEERS_SHOWN, Blame
 from gossamer.members.patience import Patience
 from gossamer.members.ports import Carrier, Trainer
 from gossamer.members.progress import Progress
-from gossamer.seeding import torch_stream
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from gossamer.utils.seeding import torch_stream
 
 P = ParamSpec("P")
 R = TypeVar("R")

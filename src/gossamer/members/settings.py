@@ -6,7 +6,7 @@ from pydantic import Field
 
 from gossamer.members.plan import FIRST_STEP_S
 from gossamer.settings import Settings
-from gossamer.units import Duration
+from gossamer.utils.units import Duration
 
 
 class FoundingSettings(Settings):

@@ -35,7 +35,7 @@ from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
 from gossamer.migrations.names import keep_modules
 from gossamer.migrations.recipes import upgrade_method
-from gossamer.references import load_class
+from gossamer.utils.class_loading import load_class
 
 keep_modules()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import stream as named_stream
+from gossamer.utils.seeding import stream as named_stream
 
 Groups = tuple[tuple[int, ...], ...]
 

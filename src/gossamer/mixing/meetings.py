@@ -15,7 +15,7 @@ import numpy as np
 from gossamer.errors import ConfigError
 from gossamer.mixing.graphs import Edge
 from gossamer.mixing.topologies import Topology
-from gossamer.seeding import stream as named_stream
+from gossamer.utils.seeding import stream as named_stream
 
 
 class Meeting(NamedTuple):

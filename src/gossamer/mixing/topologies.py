@@ -21,9 +21,9 @@ from pydantic import BeforeValidator, Field, SerializeAsAny, model_validator
 from gossamer.errors import ConfigError, nearest
 from gossamer.mixing.graphs import Edge, MixingGraph, Weights, weighted_graph
 from gossamer.mixing.matchings import random_matching
-from gossamer.seeding import derive_seed
-from gossamer.seeding import stream as named_stream
 from gossamer.settings import Settings
+from gossamer.utils.seeding import derive_seed
+from gossamer.utils.seeding import stream as named_stream
 
 if TYPE_CHECKING:
     import networkx

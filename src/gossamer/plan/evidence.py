@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from gossamer.units import format_count
+from gossamer.utils.units import format_count
 
 _ABOUT = 1.5  # a published run with 8 workers speaks for 12
 

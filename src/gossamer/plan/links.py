@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from gossamer.config import read_network
 from gossamer.errors import ConfigError
+from gossamer.recipe.loading import read_network
 from gossamer.sim.network import Network, PairLink, WorkerLink
-from gossamer.units import parse_rate, units_needed
+from gossamer.utils.units import parse_rate, units_needed
 
 Matrix = Sequence[Sequence[float]]
 """A number for each (source, destination); the diagonal is ignored."""

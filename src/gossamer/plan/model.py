@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.text_files import find_file, read_json_table
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.llama import SHAPES, LlamaShape
-from gossamer.units import parse_count
+from gossamer.utils.text_files import find_file, read_json_table
+from gossamer.utils.units import parse_count
 
 _VOCABULARY = 32_000
 _WIDTH_PER_LAYER = 128  # of Llama 7B: 32 layers of width 4096

@@ -16,7 +16,7 @@ from gossamer.plan.model import PlannedModel, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import PayloadDtype, Timing
 from gossamer.sim.network import Network
-from gossamer.units import Count, Duration, Size, format_count
+from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
 FLOPS_PER_PARAMETER_AND_TOKEN = 6.0  # a forward and a backward pass

@@ -8,7 +8,7 @@ from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
 from gossamer.plan.question import Question
 from gossamer.sim.network import Network
-from gossamer.units import (
+from gossamer.utils.units import (
     format_count,
     parse_count,
     parse_duration,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from gossamer.files import to_json
 from gossamer.report.records import Record
+from gossamer.utils.files import to_json
 
 
 def chrome_trace(records: Sequence[Record]) -> str:

@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.units import format_bytes, format_duration
+from gossamer.utils.units import format_bytes, format_duration
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
 STYLES = {"running": "green", "joining": "yellow", "waiting": "yellow", "lost": "red"}

@@ -21,9 +21,8 @@ from typing import Any
 
 import torch
 
-from gossamer.config import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.errors import ConfigError
-from gossamer.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.run_folder import (
@@ -33,7 +32,8 @@ from gossamer.report.run_folder import (
     how_to_resume,
     read_json_object,
 )
-from gossamer.shell import gossamer_command
+from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.utils.shell import gossamer_command
 
 _NAME_MAX = 200  # of a run's folder; file systems take 255 bytes
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from gossamer.units import format_bytes, format_duration
+from gossamer.utils.units import format_bytes, format_duration
 
 IN_ORDER = ("drained", "stopped", "finished")
 """Causes of a "lost" event that are no failures."""

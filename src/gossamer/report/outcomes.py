@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import RunFailed
 from gossamer.report.over_seeds import words_over_seeds
-from gossamer.units import format_duration
+from gossamer.utils.units import format_duration
 
 if TYPE_CHECKING:
     from gossamer.report.run_folder import RunFolder

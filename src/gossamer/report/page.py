@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from gossamer.files import to_json
 from gossamer.report.event_lines import event_line
 from gossamer.report.figures import (
     Plot,
@@ -24,8 +23,9 @@ from gossamer.report.figures import (
 )
 from gossamer.report.records import Record, differing_settings, table_rows
 from gossamer.report.tables import remarks, table_cells
-from gossamer.shell import needs_extra
-from gossamer.units import format_duration
+from gossamer.utils.files import to_json
+from gossamer.utils.shell import needs_extra
+from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
 _SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones

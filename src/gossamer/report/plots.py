@@ -16,7 +16,7 @@ import numpy as np
 
 from gossamer.report.records import Point, Record, by_seeds
 from gossamer.report.tables import TIME_UNITS, Unit, unit_for
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -22,7 +22,7 @@ from rich.progress import (
 )
 from rich.table import Column
 
-from gossamer.units import format_duration
+from gossamer.utils.units import format_duration
 
 QUIET_S = 2.0  # what is over sooner shows nothing
 LINE_EVERY_S = 10.0  # between plain lines where stderr is no terminal

@@ -10,7 +10,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from gossamer.checkpoint_folders import is_locked
 from gossamer.errors import ConfigError
 from gossamer.report.comparison import Comparison, is_comparison
 from gossamer.report.event_lines import IN_ORDER
@@ -18,6 +17,7 @@ from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.run_folder import RunFolder
 from gossamer.report.worker_folders import worker_folders, worker_row, worker_settings
+from gossamer.utils.checkpoint_folders import is_locked
 
 Event = Mapping[str, Any]
 

@@ -25,7 +25,13 @@ from typing import TYPE_CHECKING, Any, TextIO
 from safetensors.torch import load, save
 from torch import Tensor
 
-from gossamer.checkpoint_folders import (
+from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.recipe.loading import Recipe, dump_recipe, flat, load_recipe, read_toml, recipe_tables
+from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
+from gossamer.sim.listener import Listener
+from gossamer.tracking import Tracking
+from gossamer.training.task import Exports, Task
+from gossamer.utils.checkpoint_folders import (
     FolderLock,
     complete,
     is_empty,
@@ -33,9 +39,8 @@ from gossamer.checkpoint_folders import (
     sweep,
     written_aside,
 )
-from gossamer.config import Recipe, dump_recipe, flat, load_recipe, read_toml, recipe_tables
-from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.files import (
+from gossamer.utils.class_loading import reference_to
+from gossamer.utils.files import (
     PROGRAM_JSON,
     SCHEMA_VERSION,
     digest_of_files,
@@ -43,12 +48,7 @@ from gossamer.files import (
     to_json,
     write_atomically,
 )
-from gossamer.references import reference_to
-from gossamer.shell import gossamer_command
-from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
-from gossamer.sim.listener import Listener
-from gossamer.tracking import Tracking
-from gossamer.training.task import Exports, Task
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult

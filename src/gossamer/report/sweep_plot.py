@@ -9,7 +9,7 @@ from io import BytesIO
 
 from gossamer.report.plots import COLOURS, STYLE, Points
 from gossamer.report.terminal_plot import draw_lines
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 
 @dataclass(frozen=True, slots=True)

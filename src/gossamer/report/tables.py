@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from gossamer.report.outcomes import plain_words
-from gossamer.units import format_duration
+from gossamer.utils.units import format_duration
 
 Row = Mapping[str, Any]  # a summary, with "label" in a comparison
 

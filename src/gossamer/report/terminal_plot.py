@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from gossamer.report.plots import OVER_TIME, Columns, Points, side_by_side
 from gossamer.report.tables import unit_for
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 _HEIGHT, _WIDTH_MAX = 18, 100
 _COLOURS = ("orange", "blue+", "green+", "magenta+", "red+", "yellow", "cyan+")

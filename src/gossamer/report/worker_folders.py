@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from gossamer.config import flat
+from gossamer.recipe.loading import flat
 from gossamer.report.run_folder import RunFolder, read_json_object
 
 

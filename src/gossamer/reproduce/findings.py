@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossamer.config import Recipe, load_recipe
+from gossamer.recipe.loading import Recipe, load_recipe
 from gossamer.report.comparison import with_steps_of
 from gossamer.reproduce.tuned import (
     Contender,

@@ -18,15 +18,15 @@ from typing import Any
 
 import torch
 
-from gossamer.config import Recipe, variant
 from gossamer.errors import ConfigError, GossamerError, Interrupted
-from gossamer.files import to_json, write_atomically
-from gossamer.preparing import prepare
+from gossamer.recipe.loading import Recipe, variant
+from gossamer.recipe.validation import prepare
 from gossamer.report.statistics import SeedMean
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
-from gossamer.text_files import read_text
+from gossamer.utils.files import to_json, write_atomically
+from gossamer.utils.text_files import read_text
 
 RATE_STEP = 1.3  # between the learning rates of neighbouring tries
 _APART = 3  # such steps between the first tries of a method

@@ -35,16 +35,6 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from gossamer.checkpoint_folders import (
-    STATE,
-    appear,
-    check_versions,
-    complete,
-    newest_whole,
-    read_sealed,
-    remove,
-    seal,
-)
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import LedgerEntry
 from gossamer.comm.state import (
@@ -59,7 +49,6 @@ from gossamer.comm.state import (
 )
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.fingerprint import first_difference
 from gossamer.members import saved as stored
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
@@ -67,8 +56,19 @@ from gossamer.sim.flow import Flow
 from gossamer.sim.lifetime import Absence, Lifetime
 from gossamer.sim.post import flow_from_json, flow_to_json, of_earlier_round
 from gossamer.sim.run_state import RunState
-from gossamer.stored_tensors import StoredTensors
 from gossamer.training.devices import host_copy
+from gossamer.utils.checkpoint_folders import (
+    STATE,
+    appear,
+    check_versions,
+    complete,
+    newest_whole,
+    read_sealed,
+    remove,
+    seal,
+)
+from gossamer.utils.fingerprint import first_difference
+from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 4
 VERSIONS = (1, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release

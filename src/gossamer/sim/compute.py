@@ -16,11 +16,11 @@ from typing import Literal, Self
 from pydantic import Field, model_validator
 
 from gossamer.errors import ConfigError, check
-from gossamer.seeding import stream
 from gossamer.settings import Settings
 from gossamer.sim.clock import to_ns
 from gossamer.sim.fault_plan import FaultPlan
-from gossamer.units import Count, Duration
+from gossamer.utils.seeding import stream
+from gossamer.utils.units import Count, Duration
 
 PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8"]
 

@@ -18,7 +18,7 @@ from gossamer.sim.chaos import Stops
 from gossamer.sim.clock import to_ns
 from gossamer.sim.faults import Faults, Lasting, OfWorker, Partition, SlowPhase
 from gossamer.sim.timeline import SPAN, Timeline, Window, draw, exponential_ns
-from gossamer.units import format_duration
+from gossamer.utils.units import format_duration
 
 
 def happens(probability: float, seed: int, *key: int | str) -> bool:

@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 
 from gossamer.settings import Settings
 from gossamer.sim.chaos import Chaos
-from gossamer.units import Duration, format_duration
+from gossamer.utils.units import Duration, format_duration
 
 _WORKER = Field(ge=0, description="index of the worker")
 _START = Field(ge=0, description="simulated time at which it begins")

@@ -32,7 +32,7 @@ from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.fault_plan import FaultPlan, happens
 from gossamer.sim.flow import RATE_PER_BYTE_PER_S, WORK_PER_BYTE, Flow, FlowState
 from gossamer.sim.sharing import max_min_rates
-from gossamer.units import Duration, Rate
+from gossamer.utils.units import Duration, Rate
 
 __all__ = ["Flow", "Network", "PairLink", "SimNetwork", "WorkerLink"]
 

@@ -20,7 +20,6 @@ from gossamer.members.places import LEFT_IN_ORDER
 from gossamer.members.plan import Plan
 from gossamer.members.settings import FoundingSettings
 from gossamer.methods.base import Method
-from gossamer.seeding import derive_seed
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
@@ -35,6 +34,7 @@ from gossamer.sim.places import count_places
 from gossamer.sim.post import Post
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
+from gossamer.utils.seeding import derive_seed
 
 DEADLINE_FLOOR_S = 60.0
 

@@ -12,18 +12,15 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from torch import Tensor
 
-from gossamer.collector import light_collector
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
 from gossamer.members.settings import FoundingSettings
 from gossamer.methods.base import Method, training_of
-from gossamer.seeding import derive_seed
 from gossamer.sim.checkpoint import load_checkpoint
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
-from gossamer.sim.frames import frame, rounds_of
 from gossamer.sim.listener import Listener, NullListener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.places import count_places
@@ -36,6 +33,9 @@ from gossamer.training.memory import MemoryPlan, activation_bytes, free_bytes, p
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.training.task_settings import SIZES
+from gossamer.utils.dataframes import frame, rounds_of
+from gossamer.utils.gc_tuning import light_collector
+from gossamer.utils.seeding import derive_seed
 
 if TYPE_CHECKING:
     from pandas import DataFrame

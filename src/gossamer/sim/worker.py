@@ -25,13 +25,13 @@ from gossamer.members.messages import (
 from gossamer.members.overview import view_of
 from gossamer.members.peers import Peers
 from gossamer.members.worker import Worker
-from gossamer.seeding import derive_seed
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.contexts import new_context, patience_of
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.office import Office
 from gossamer.sim.run_state import RunState
+from gossamer.utils.seeding import derive_seed
 
 
 class SimWorker(Worker):

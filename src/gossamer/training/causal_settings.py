@@ -8,7 +8,6 @@ from typing import Literal, Self
 from pydantic import Field
 
 from gossamer.errors import ConfigError
-from gossamer.text_files import find_file
 from gossamer.training.causal_lm import (
     SHIPPED,
     CausalLMTask,
@@ -21,6 +20,7 @@ from gossamer.training.llama import SHAPES
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.training.task_settings import TaskSettings
+from gossamer.utils.text_files import find_file
 
 _SUFFIXES = (*JSON_LINES, *PACKED, PARQUET, *TEXTS)
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.text_files import decode
 from gossamer.training.tokenizer import library
+from gossamer.utils.text_files import decode
 
 PACKED: dict[str, Any] = {".xz": lzma.open, ".gz": gzip.open}
 JSON_LINES = (".jsonl", ".ndjson", ".json")

@@ -20,9 +20,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.text_files import read_json_table
 from gossamer.training.llama import Llama, LlamaShape
 from gossamer.training.tokenizer import Tokenizer, library
+from gossamer.utils.text_files import read_json_table
 
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"

@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.probes import log_probabilities
-from gossamer.seeding import derive_seed
 from gossamer.training.batches import cut, moved, shrunk
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.devices import Generators, find_device, host_copy, to_device
@@ -32,6 +31,7 @@ from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learni
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes
+from gossamer.utils.seeding import derive_seed
 
 SAMPLE_LENGTH = 64  # bytes or tokens of a text that is written during a run
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import torch_stream
 from gossamer.training.convex import (
     BLOCK_STEPS,
     Blocks,
@@ -21,6 +20,7 @@ from gossamer.training.convex import (
     check_not_negative,
     power_law,
 )
+from gossamer.utils.seeding import torch_stream
 
 _NEWTON_STEPS_MAX = 200
 

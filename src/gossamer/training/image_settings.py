@@ -8,12 +8,12 @@ from typing import Literal, Self
 from pydantic import Field, model_validator
 
 from gossamer.errors import ConfigError
-from gossamer.text_files import find_file
 from gossamer.training.image_files import NAMED_IMAGES, SHIPPED_IMAGES, find_images
 from gossamer.training.images import ImageTask
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
 from gossamer.training.task_settings import TaskSettings
+from gossamer.utils.text_files import find_file
 
 
 class ImageSettings(TaskSettings):

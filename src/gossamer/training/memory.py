@@ -19,7 +19,7 @@ from gossamer.training.optimizers import InnerOptimizer
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.units import format_bytes, format_count
+from gossamer.utils.units import format_bytes, format_count
 
 LARGE_BYTES = 1 << 30
 """From here on a plan is worth a line, and a look at the activations."""

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.references import load_class
+from gossamer.utils.class_loading import load_class
 
 NAMED = ("adamw", "muon", "sgd")
 

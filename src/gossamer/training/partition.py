@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import stream
+from gossamer.utils.seeding import stream
 
 Indices = NDArray[np.int64]
 

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import torch_stream
+from gossamer.utils.seeding import torch_stream
 
 
 class Vector(nn.Module):

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.seeding import stream
+from gossamer.utils.seeding import stream
 
 HELD_OUT_SHARE = 0.05  # of the text, and more where the evaluation set needs more
 HELD_OUT_SHARE_MAX = 0.25

@@ -12,7 +12,7 @@ from gossamer.errors import ConfigError
 from gossamer.settings import Settings
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
-from gossamer.units import Count
+from gossamer.utils.units import Count
 
 # Settings that only some choices of another setting read.
 _READ_BY = {

@@ -11,10 +11,10 @@ from pydantic import Field
 
 from gossamer.errors import ConfigError
 from gossamer.settings import Settings
-from gossamer.text_files import find_file
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.training.text import TextTask
+from gossamer.utils.text_files import find_file
 
 SHIPPED_TEXTS = ("shakespeare",)
 SIZES = {"batch_size": 1, "sequence_length": 2}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.references import load_class
 from gossamer.training.causal_settings import CausalLMSettings
 from gossamer.training.convex_settings import (
     HardConvexSettings,
@@ -12,6 +11,7 @@ from gossamer.training.convex_settings import (
 )
 from gossamer.training.image_settings import ImageSettings
 from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
+from gossamer.utils.class_loading import load_class
 
 TASKS: dict[str, type[TaskSettings]] = {
     "text": TextSettings,

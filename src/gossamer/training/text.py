@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.text_files import decode
 from gossamer.training.corpus import open_text
 from gossamer.training.generate import Writer
 from gossamer.training.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.sequences import SequenceTask
+from gossamer.utils.text_files import decode
 
 _CHECKED_BYTES = 1 << 20  # enough to tell a text from other files
 

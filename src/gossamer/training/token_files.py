@@ -20,10 +20,10 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.progress import Progress
 
-from gossamer.checkpoint_folders import lock, read_sealed, seal, written_aside
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.training.corpus import Corpus, Piece
 from gossamer.training.tokenizer import Tokenizer
+from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_aside
 
 TOKENS = "tokens.bin"
 _FORMAT = "2"  # changes where the same texts and tokenizer would give other tokens

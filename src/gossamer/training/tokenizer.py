@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.shell import needs_extra
-from gossamer.text_files import read_json_table
+from gossamer.utils.shell import needs_extra
+from gossamer.utils.text_files import read_json_table
 
 FILE = "tokenizer.json"
 # Candidates for the token that ends a text, if the files do not name it.

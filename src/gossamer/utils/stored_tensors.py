@@ -16,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from gossamer.errors import CheckpointError
-from gossamer.heartbeat import beat
+from gossamer.utils.heartbeat import beat
 
 DTYPE_NAMES = {
     torch.float64: "F64",

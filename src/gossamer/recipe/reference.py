@@ -14,11 +14,11 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from gossamer.config import Recipe
 from gossamer.methods import METHODS, Method
+from gossamer.recipe.loading import Recipe
 from gossamer.settings import Settings
 from gossamer.training.tasks import TASKS
-from gossamer.units import Count, Duration, Rate, write_duration, write_rate
+from gossamer.utils.units import Count, Duration, Rate, write_duration, write_rate
 
 _WIDTH = 100
 _QUANTITIES: tuple[tuple[Any, str, Callable[[float], str]], ...] = (

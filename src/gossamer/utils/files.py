@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.urls import without_secrets
+from gossamer.utils.urls import without_secrets
 
 SCHEMA_VERSION = 1
 PROGRAM_JSON = "program.json"  # in a run's folder: the launched program, for `launch --resume`

@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import TypeVar
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.text_files import find_file
+from gossamer.utils.text_files import find_file
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from gossamer.members.settings import FoundingSettings
 from gossamer.settings import Settings
 
 if TYPE_CHECKING:
-    from gossamer.config import Recipe
+    from gossamer.recipe.loading import Recipe
 
 # Of a recipe's network, what holds between real machines too,
 _REAL = {"network.deadline", "network.keepalive"}

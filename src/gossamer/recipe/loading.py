@@ -1,7 +1,7 @@
 """Recipes: TOML files with all settings of a run, read, checked and written back.
 
 A recipe is refused as a whole and early: `load_recipe` finds every fault of spelling and value,
-`gossamer.preparing.prepare` those that need the model and the data. Neither makes a file.
+`gossamer.recipe.validation.prepare` those that need the model and the data. Neither makes a file.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.base import training_of
 from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
-from gossamer.overrides import apply_overrides, parse_value, split_outside_brackets
-from gossamer.references import located, reference_to
+from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.settings import Settings, explain
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
 from gossamer.sim.network import Network
-from gossamer.text_files import find_file, read_text
 from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
 from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.training.tasks import find_task
-from gossamer.units import WITH_UNITS
+from gossamer.utils.class_loading import located, reference_to
+from gossamer.utils.text_files import find_file, read_text
+from gossamer.utils.units import WITH_UNITS
 
 S = TypeVar("S", bound=Settings)
 

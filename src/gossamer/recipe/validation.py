@@ -7,14 +7,14 @@ from typing import Any
 
 import torch
 
-from gossamer.config import Recipe
 from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
+from gossamer.recipe.loading import Recipe
+from gossamer.recipe.runtime_support import refuse_simulated
 from gossamer.sim.fault_plan import FaultPlan
 from gossamer.sim.places import count_places
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task
-from gossamer.worlds import refuse_simulated
 
 
 @dataclass(frozen=True, slots=True)

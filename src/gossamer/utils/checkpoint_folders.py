@@ -23,8 +23,8 @@ from types import MappingProxyType
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.heartbeat import beat
 from gossamer.migrations.checkpoints import read_unsealed
+from gossamer.utils.heartbeat import beat
 
 STATE = "state.json"
 LOCK = ".lock"  # in a folder while a process writes to it, and after that process was killed

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from gossamer.shell import needs_extra
+from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
     from pandas import DataFrame
