@@ -26,11 +26,11 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.certs import COORDINATOR, Credentials, issue, worker_name
-from gossamer.cluster.coordinator import serve
+from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_name
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.worker import WorkerProcess
 from gossamer.methods import build_method
 from gossamer.sim.simulate import simulate
 from gossamer.training.problems import TinyMLP

@@ -153,7 +153,7 @@ def joined(
 
 
 def coordinate(options: argparse.Namespace, folder: Path, pipe: Connection) -> None:
-    from gossamer.cluster.coordinator import serve
+    from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.job import own_configuration
     from gossamer.cluster.settings import CoordinatorSettings
     from gossamer.methods import build_method

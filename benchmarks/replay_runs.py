@@ -24,11 +24,11 @@ from typing import Any
 import torch
 
 import gossamer.cli
-import gossamer.cluster.syncer
-import gossamer.cluster.worker
+import gossamer.cluster.process.syncer
+import gossamer.cluster.process.worker
 import gossamer.replay.conductor
-from gossamer.cluster.certs import issue
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.certs import issue
 from gossamer.methods import DiLoCo
 from gossamer.recipe.loading import load_recipe
 from gossamer.testing.agent import enter_namespace

@@ -27,13 +27,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.certs import COORDINATOR, Credentials, issue, worker_name
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.coordinator import Coordinator
+from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_name
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.transport import GrpcTransport
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.measure.settings import Measure

@@ -30,11 +30,11 @@ from typing import Any, TypeVar
 
 import torch
 
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.coordinator import serve
+from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.worker import WorkerProcess
 from gossamer.methods import build_method
 from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training

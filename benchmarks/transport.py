@@ -20,9 +20,9 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.certs import Credentials, issue, worker_name
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.net.certs import Credentials, issue, worker_name
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.utils.units import parse_duration, parse_rate, parse_size

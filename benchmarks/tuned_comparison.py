@@ -18,9 +18,9 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from gossamer.commands.cells import print_findings
 from gossamer.commands.reproduce import Pace
-from gossamer.commands.running import stopping_on_signals
+from gossamer.experiments.pool import print_findings
+from gossamer.experiments.single import stopping_on_signals
 from gossamer.methods import find_method
 from gossamer.recipe.loading import load_recipe
 from gossamer.reproduce.findings import findings_of

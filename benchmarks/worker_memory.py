@@ -25,11 +25,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.coordinator import serve
+from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.state import state_tensors
 from gossamer.methods import build_method
 from gossamer.training.settings import Training

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gossamer.cluster.join import join
+    from gossamer.cluster.join.run import join
     from gossamer.comm.context import Context, MethodState
     from gossamer.comm.ledger import Ledger
     from gossamer.errors import ConfigError, GossamerError
@@ -171,7 +171,7 @@ _HOMES = {
     "Tracking": "gossamer.tracking",
     "Training": "gossamer.training.settings",
     "build_method": "gossamer.methods",
-    "join": "gossamer.cluster.join",
+    "join": "gossamer.cluster.join.run",
     "load": "gossamer.runs",
     "simulate": "gossamer.runs",
 }

@@ -22,22 +22,22 @@ import typer
 
 import gossamer as package
 from gossamer.commands import (
-    bandwidth,
     certs,
     compare,
     export,
-    goodput,
+    info,
     init,
-    inspect,
     launch,
     model,
     plan,
+    plan_bandwidth,
+    plan_goodput,
+    plan_rounds,
     probe,
     processes,
     replay,
     report,
     reproduce,
-    rounds,
     status,
     stop,
     syncer,
@@ -45,7 +45,6 @@ from gossamer.commands import (
     train,
     watch,
 )
-from gossamer.commands.cells import share_cores
 from gossamer.commands.help import (
     CommandWithExamples,
     CommandWithProgram,
@@ -53,6 +52,7 @@ from gossamer.commands.help import (
     refusal,
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
+from gossamer.experiments.pool import share_cores
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.urls import scrubbed
 
@@ -97,25 +97,25 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
         replay.replay,
     ),
     "Look things up": (
-        inspect.recipes,
-        inspect.methods,
+        info.recipes,
+        info.methods,
         topology.topology,
         reproduce.reproduce,
-        inspect.doctor,
+        info.doctor,
     ),
 }
 for panel, functions in PANELS.items():
     for function in functions:
         kind = CommandWithProgram if function is launch.launch else CommandWithExamples
         app.command(cls=kind, rich_help_panel=panel)(function)
-app.command("recipe", cls=CommandWithExamples, hidden=True)(inspect.recipes)  # as people type it
+app.command("recipe", cls=CommandWithExamples, hidden=True)(info.recipes)  # as people type it
 planning.callback(cls=GroupWithExamples, invoke_without_command=True, no_args_is_help=True)(
     plan.plan
 )
 planning.command("time", cls=CommandWithExamples)(compare.plan_time)
-planning.command("goodput", cls=CommandWithExamples)(goodput.plan_goodput)
-planning.command("bandwidth", cls=CommandWithExamples)(bandwidth.plan_bandwidth)
-planning.command("rounds", cls=CommandWithExamples)(rounds.plan_rounds)
+planning.command("goodput", cls=CommandWithExamples)(plan_goodput.plan_goodput)
+planning.command("bandwidth", cls=CommandWithExamples)(plan_bandwidth.plan_bandwidth)
+planning.command("rounds", cls=CommandWithExamples)(plan_rounds.plan_rounds)
 app.add_typer(planning, name="plan", rich_help_panel=SIMULATING)
 
 

@@ -12,7 +12,7 @@ from gossamer.recipe.loading import Recipe, recipe_tables
 from gossamer.utils.files import digest_of_files
 
 if TYPE_CHECKING:
-    from gossamer.cluster.certs import Credentials
+    from gossamer.cluster.net.certs import Credentials
 
 
 def job_of(recipe: Recipe) -> Job:
@@ -98,6 +98,6 @@ def credentials_of(folder: Path | str | None, name: str) -> Credentials | None:
     """
     if folder is None:
         return None
-    from gossamer.cluster.certs import Credentials
+    from gossamer.cluster.net.certs import Credentials
 
     return Credentials.load(folder, name)

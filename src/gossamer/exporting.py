@@ -23,9 +23,14 @@ from gossamer.cluster.export import (
     save_model,
     write_averaged,
 )
-from gossamer.cluster.folder_settings import settings_in
-from gossamer.cluster.results import FINAL
-from gossamer.cluster.selection import Selection, read_label, select_models, worker_folders_of
+from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.storage.results import FINAL
+from gossamer.cluster.storage.selection import (
+    Selection,
+    read_label,
+    select_models,
+    worker_folders_of,
+)
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml

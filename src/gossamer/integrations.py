@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.join import Run
+from gossamer.cluster.join.run import Run
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.shell import needs_extra
 

@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from gossamer.commands.running import stopping_on_signals
 from gossamer.errors import ConfigError, GossamerError, Interrupted
+from gossamer.experiments.single import stopping_on_signals
 from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method, training_of
 from gossamer.recipe.loading import Recipe, RunSettings

@@ -153,7 +153,7 @@ def test_the_import_rules_hold() -> None:
         ("methods/rivals/new.py", "from gossamer.sim import clock"),
         ("methods/new.py", "from gossamer.methods.rivals.storm import Storm"),
         ("sim/new.py", "from gossamer.methods.rivals import storm"),
-        ("sim/new.py", "import gossamer.cluster.worker"),
+        ("sim/new.py", "import gossamer.cluster.process.worker"),
         ("cluster/new.py", "from gossamer.sim.clock import VirtualLoop"),
         ("comm/new.py", "from gossamer.recipe.loading import Recipe"),
         ("outer/new.py", "from gossamer.report import tables"),

@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from gossamer import cli
-from gossamer.commands import running
+from gossamer.experiments import single
 from gossamer.sim.listener import Listener, StopFlag
 
 RECIPE = """
@@ -124,7 +124,7 @@ class FakeSimulation:
 @pytest.fixture
 def simulation(monkeypatch: pytest.MonkeyPatch) -> FakeSimulation:
     fake = FakeSimulation()
-    monkeypatch.setattr(running, "simulate", fake)
+    monkeypatch.setattr(single, "simulate", fake)
     return fake
 
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from gossamer.commands import cells
-from gossamer.commands.cells import run_cells
+from gossamer.experiments import pool
+from gossamer.experiments.pool import run_cells
 
 CELLS = """
 import time
@@ -28,7 +28,7 @@ TABLE = """
 import os, signal
 from pathlib import Path
 from cells import endless
-from gossamer.commands.cells import run_cells
+from gossamer.experiments.pool import run_cells
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's `&` has it ignored
 Path("group").write_text(str(os.getpgrp()))
 run_cells(endless, ["a", "b", "c", "d"], jobs=2, label="table")
@@ -43,7 +43,7 @@ def compute(size):
 AFTER_THREADS = """
 import torch
 from cells import compute
-from gossamer.commands.cells import run_cells
+from gossamer.experiments.pool import run_cells
 torch.set_num_threads(2)
 compute(1_000_000)  # its threads are not in the processes that are forked now
 print(run_cells(compute, [1_000_000] * 4, jobs=2, label="table"))
@@ -88,7 +88,7 @@ def test_many_cores_share_few_cells(monkeypatch: pytest.MonkeyPatch) -> None:
             asked.append(jobs)
             super().__init__(jobs)
 
-    monkeypatch.setattr(cells, "ProcessPoolExecutor", Pool)
+    monkeypatch.setattr(pool, "ProcessPoolExecutor", Pool)
     assert run_cells(abs, [-4, -3, -2, -1], jobs=64, label="table") == [4, 3, 2, 1]
     assert asked == [2]
 
@@ -99,10 +99,10 @@ def test_a_container_has_the_cores_of_its_quota(
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
-    monkeypatch.setattr(cells, "_QUOTA", tmp_path / "cpu.max")
+    monkeypatch.setattr(pool, "_QUOTA", tmp_path / "cpu.max")
     for quota, cores in (("max 100000", 8), ("250000 100000", 2), ("50000 100000", 1)):
         (tmp_path / "cpu.max").write_text(quota)
-        assert cells.usable_cores() == cores
-        cells.share_cores()
+        assert pool.usable_cores() == cores
+        pool.share_cores()
         assert os.environ.pop("OMP_NUM_THREADS", "8") == str(cores)
         assert os.environ.pop("OMP_WAIT_POLICY") == "PASSIVE"

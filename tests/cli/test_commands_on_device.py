@@ -27,7 +27,7 @@ BENCHMARK = runpy.run_path(str(TESTS.parent / "benchmarks" / "gpu.py"))
 STARTUP = """
 import toy_device
 toy_device.register()
-import gossamer.cli, gossamer.cluster.worker, gossamer.commands.launching, torch._dynamo
+import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.recipe_session, torch._dynamo
 gossamer.cli.parser()
 """
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from gossamer.commands import side_by_side
 from gossamer.commands.compare import run_comparison
-from gossamer.commands.tuning import TunedRange, propose
 from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.experiments import runner as side_by_side
+from gossamer.experiments.tuning import TunedRange, propose
 from gossamer.report.comparison import Comparison, entries_of
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.statistics import SeedMean

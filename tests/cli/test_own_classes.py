@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.commands.launched_program import LaunchedProgram
 from gossamer.errors import ConfigError
+from gossamer.launch.program_session import LaunchedProgram
 from gossamer.methods import DiLoCo
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, read_toml, variant
 from gossamer.report.run_folder import RunFolder

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from gossamer.commands.side_by_side import ProgressReader, Relay
+from gossamer.experiments.runner import ProgressReader, Relay
 from gossamer.report import progress as progress_module
 from gossamer.report.plots import OVER_TIME, Columns, picture
 from gossamer.report.progress import Display

@@ -11,9 +11,9 @@ import pytest
 import gossamer
 from gossamer import cli
 from gossamer.commands import processes
-from gossamer.commands.own_loops import SETTINGS, of_own_loops
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.program_recipe import SETTINGS, of_own_loops
 from gossamer.methods import METHODS
 from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.recipe.runtime_support import (

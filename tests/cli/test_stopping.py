@@ -16,7 +16,7 @@ import pytest
 
 from gossamer import cli
 from gossamer.commands.processes import signals_call
-from gossamer.commands.running import stopping_on_signals
+from gossamer.experiments.single import stopping_on_signals
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 

@@ -21,10 +21,10 @@ from typing import Any
 
 from processes import PATIENCE_S, Cluster, Process
 
-from gossamer.cluster.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.control import Client
+from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import syncer_folder, worker_folder
-from gossamer.cluster.tape import TAPE
+from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.tape import TAPE
 from gossamer.utils.checkpoint_folders import LOCK
 
 POINTS = ("saving", "naming", "removing", "storing", "training")

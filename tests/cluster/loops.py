@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import gossamer as gm
-from gossamer.cluster.join import Run
+from gossamer.cluster.join.run import Run
 from gossamer.methods import build_method
 
 PATIENCE_S = 240.0
@@ -28,7 +28,7 @@ IMPORTED = (
     "transformers.models.llama.modeling_llama",
     "accelerate",
     "lightning_fabric",
-    "gossamer.cluster.worker",
+    "gossamer.cluster.process.worker",
     "gossamer.integrations",
     "torch._dynamo",  # which the first optimizer of each process would import
 )

@@ -20,8 +20,8 @@ import pytest
 from programs import HeldTask, make_job
 
 import warm_python
-from gossamer.cluster.certs import issue
 from gossamer.cluster.job import Job
+from gossamer.cluster.net.certs import issue
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts
 
 PATIENCE_S = 240.0

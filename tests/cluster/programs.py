@@ -45,21 +45,21 @@ import torch
 from torch import Tensor
 
 import gossamer as gm
-import gossamer.cluster.checkpoint
-import gossamer.cluster.control
-import gossamer.cluster.process
-import gossamer.cluster.worker
-from gossamer.cluster.certs import COORDINATOR, Credentials, worker_name
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.control import Client
-from gossamer.cluster.coordinator import serve
+import gossamer.cluster.coordinator.client
+import gossamer.cluster.process.base
+import gossamer.cluster.process.worker
+import gossamer.cluster.storage.checkpoint
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.server import serve
+from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
-from gossamer.cluster.outbox import Sending
-from gossamer.cluster.pacing import Line
+from gossamer.cluster.net.certs import COORDINATOR, Credentials, worker_name
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.store import Store
-from gossamer.cluster.syncer import SyncerProcess
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.transport.pacing import Line
+from gossamer.cluster.transport.sender import Sending
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.comm.donation import digest
 from gossamer.errors import GossamerError
@@ -77,7 +77,9 @@ sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its 
 
 from harnesses.damage import DAMAGES, damaging, faulty_from, first_attempt_of
 
-gossamer.cluster.process.LONG_VECTOR = 1000  # so that arithmetic goes beside the network here too
+gossamer.cluster.process.base.LONG_VECTOR = (
+    1000  # so that arithmetic goes beside the network here too
+)
 
 Tell = Callable[[str, dict[str, Any]], None]
 _lock = threading.Lock()
@@ -129,7 +131,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
     Messages with all of `mute`'s properties (fields of a tag, and the receiver) are never written.
     """
     put, recv, send = Sending._put, WorkerContext.recv, WorkerContext.send
-    write_tensors = gossamer.cluster.checkpoint.write_tensors
+    write_tensors = gossamer.cluster.storage.checkpoint.write_tensors
     rename, rmtree = Path.rename, shutil.rmtree
 
     async def _put(self: Sending, call: Any, frame: bytes) -> None:
@@ -175,7 +177,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
     Sending._put = _put  # type: ignore[method-assign]
     WorkerContext.send = held_send  # type: ignore[method-assign]
     WorkerContext.recv = held_recv  # type: ignore[method-assign]
-    gossamer.cluster.checkpoint.write_tensors = held_write
+    gossamer.cluster.storage.checkpoint.write_tensors = held_write
 
 
 def hold_store(holds: Holds) -> None:
@@ -418,7 +420,7 @@ def run_program(options: dict[str, Any], address: str) -> None:
             faulty, damage, round_index = options["damage"]
             concerns = first_attempt_of(round_index)
             WorkerContext.dispatch = damaging(faulty, DAMAGES[damage], concerns)  # type: ignore[method-assign]
-        gossamer.cluster.control.AWAY_PATIENCE_S = options.get("away_patience_s", 600.0)
+        gossamer.cluster.coordinator.client.AWAY_PATIENCE_S = options.get("away_patience_s", 600.0)
         if "returns_after" in options:
             return_after(options["returns_after"])
         if options.get("quiet"):

@@ -10,7 +10,7 @@ from typing import Any
 
 from processes import Cluster, Event, Process
 
-from gossamer.cluster.control import Client
+from gossamer.cluster.coordinator.client import Client
 
 LEARNERS, NEWCOMERS, LEAVING = 4, 5, 3
 RUN: dict[str, Any] = {

@@ -21,11 +21,11 @@ from torch.distributed.tensor.parallel import (
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join import Run
-from gossamer.cluster.own_optimizer import OwnOptimizer, forms_of
-from gossamer.cluster.own_values import OwnValues
-from gossamer.cluster.site import ALONE
-from gossamer.cluster.site_group import GroupSite
+from gossamer.cluster.join.optimizer import OwnOptimizer, forms_of
+from gossamer.cluster.join.parameters import OwnValues
+from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.site import ALONE
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 
 METHOD = gm.LocalSGD(inner_steps=2)

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.process import Process
-from gossamer.cluster.trainer import ProcessProgress, print_stacks
+from gossamer.cluster.process.base import Process
+from gossamer.cluster.process.trainer import ProcessProgress, print_stacks
 from gossamer.utils.host_memory import returned_memory
 
 PATIENCE_S = 60.0

@@ -14,7 +14,7 @@ import pytest
 from processes import PATIENCE_S, Cluster
 
 from gossamer import cli
-from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 
 RUN: dict[str, Any] = {
     "method": "diloco",

@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 
 from gossamer.cli import run
-from gossamer.cluster.certs import VALID_FOR, Credentials, common_name, issue, worker_name
+from gossamer.cluster.net.certs import VALID_FOR, Credentials, common_name, issue, worker_name
 from gossamer.errors import ConfigError
 
 
@@ -117,7 +117,7 @@ def test_certificates_that_end_soon_are_renewed_and_trust_the_old_ones(
 ) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with monkeypatch.context() as patched:
-        patched.setattr("gossamer.cluster.certs.VALID_FOR", timedelta(days=5))
+        patched.setattr("gossamer.cluster.net.certs.VALID_FOR", timedelta(days=5))
         issue(old, 1, ["10.0.0.5"])
     shutil.copytree(old, new)
     assert [path.name for path in issue(new, 1, extend=True)] == [

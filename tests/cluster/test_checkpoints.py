@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.connections import ProcessLink
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
 from gossamer.cluster.job import Job
-from gossamer.cluster.tensor_file import read_tensors, write_tensors
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
-from gossamer.commands.launching import first_round
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
+from gossamer.launch.recipe_session import first_round
 from gossamer.members.messages import Entry
 from gossamer.methods import build_method
 from gossamer.training.problems import TinyMLP
@@ -186,7 +186,7 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
     def refuse(link: Path, target: Path) -> None:
         raise PermissionError
 
-    monkeypatch.setattr("gossamer.cluster.checkpoint.write_tensors", write)
+    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", write)
     if not has_links:
         monkeypatch.setattr(Path, "hardlink_to", refuse)
     for step in range(1, 7):
@@ -245,7 +245,7 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
         readers.append(threading.current_thread())
         return read_sealed(folder)
 
-    monkeypatch.setattr("gossamer.cluster.checkpoint.read_sealed", read)
+    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.read_sealed", read)
     process = WorkerProcess(JOB, ProcessLink("127.0.0.1:1"))
 
     process._checkpoints = WorkerCheckpoints(tmp_path)
@@ -323,7 +323,7 @@ def test_two_runs_do_not_write_to_one_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither has saved anything yet: a second experiment was started with the same folder."""
-    monkeypatch.setattr("gossamer.cluster.checkpoint.FORKS_END_S", 0.0)
+    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.FORKS_END_S", 0.0)
     first, second = (WorkerCheckpoints(tmp_path / "new", run_id=run * 32) for run in "12")
     first.take_over()
     for begin in (second.sweep, second.take_over):
@@ -345,11 +345,13 @@ def test_a_process_that_wakes_up_while_it_saves_leaves_its_successor_s_files_alo
         write_tensors(path, tensors)
         with monkeypatch.context() as other_process:
             other_process.setattr("os.getpid", lambda: 17)
-            other_process.setattr("gossamer.cluster.checkpoint.write_tensors", write_tensors)
+            other_process.setattr(
+                "gossamer.cluster.storage.checkpoint.write_tensors", write_tensors
+            )
             successor.take_over()
             assert successor.save(trained(3)[1]) == 1
 
-    monkeypatch.setattr("gossamer.cluster.checkpoint.write_tensors", write_and_freeze)
+    monkeypatch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", write_and_freeze)
     with pytest.raises(OutOfSync, match="a new process has taken over"):
         frozen.save(trained(2)[1])
     assert SyncerCheckpoints(tmp_path).load(trained(0)[1]).rounds_completed == 3

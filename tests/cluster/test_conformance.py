@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import warm_python
-from gossamer.cluster.certs import issue
-from gossamer.cluster.limits import Limits
+from gossamer.cluster.net.certs import issue
+from gossamer.cluster.transport.limits import Limits
 from gossamer.testing.conformance import CHECKS
 from gossamer.testing.conformance_letters import LETTER_CHECKS
 from gossamer.testing.harness import Harness, LetterHarness

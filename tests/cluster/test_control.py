@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.cluster.control import SERVICE, Client, JoinRefused
+from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
 from gossamer.errors import ConfigError, OutOfSync, RunFailed
 from gossamer.members import messages
 from gossamer.members.messages import (
@@ -208,7 +208,7 @@ def run(scenario: Callable[[], Any]) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.cluster.control._PAUSES_S", (0.001,))
+    monkeypatch.setattr("gossamer.cluster.coordinator.client._PAUSES_S", (0.001,))
 
 
 JOINING = {"address": "127.0.0.1:1", "configuration": {"seed": 0}}
@@ -318,7 +318,7 @@ async def test_a_place_that_is_taken_is_waited_for_and_that_is_said_once(
 
 async def test_nobody_there_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     """A coordinator that has ended with its run looks like one that is away."""
-    monkeypatch.setattr("gossamer.cluster.control.AWAY_PATIENCE_S", 0.05)
+    monkeypatch.setattr("gossamer.cluster.coordinator.client.AWAY_PATIENCE_S", 0.05)
 
     client = Client("127.0.0.1:9")
     with pytest.raises(RunFailed, match=r"127\.0\.0\.1:9 .*run has ended.*same --store"):
@@ -333,7 +333,7 @@ async def test_an_answer_begins_the_patience_anew(monkeypatch: pytest.MonkeyPatc
     taken = encode(Refusal(code="occupied", message="taken", permanent=False))
     async with answering(away, encode(REPLY), away, away, taken) as client:
         await client.join(**JOINING)
-        monkeypatch.setattr("gossamer.cluster.control.AWAY_PATIENCE_S", 0.0)
+        monkeypatch.setattr("gossamer.cluster.coordinator.client.AWAY_PATIENCE_S", 0.0)
         client.check_reach()
         assert not await client.report(STANDING)
         with pytest.raises(RunFailed):

@@ -17,14 +17,15 @@ import grpc.aio
 import pytest
 from programs import make_job, warm_up
 
-from gossamer.cluster import certs, control
-from gossamer.cluster.certs import Credentials
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.control import SERVICE, Client, JoinRefused
-from gossamer.cluster.coordinator import REVISIONS_A_LIFE, Coordinator, serve
+from gossamer.cluster.coordinator import client as control
+from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
+from gossamer.cluster.coordinator.server import REVISIONS_A_LIFE, Coordinator, serve
 from gossamer.cluster.job import Job
+from gossamer.cluster.net import certs
+from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.worker import WorkerProcess
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync, RunFailed
 from gossamer.members.messages import (

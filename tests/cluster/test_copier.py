@@ -15,16 +15,19 @@ from test_join import coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.copier import LONG_PAYLOAD, Copier
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.trainer import ProcessProgress
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.cluster.transport.copier import LONG_PAYLOAD, Copier
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed
 
 PATIENCE_S = 60.0
 TAG = Tag("mix", 0)
-FROM_DEVICE, TO_DEVICE = "gossamer.members.context.to_host", "gossamer.cluster.copier.to_device"
+FROM_DEVICE, TO_DEVICE = (
+    "gossamer.members.context.to_host",
+    "gossamer.cluster.transport.copier.to_device",
+)
 LONG = torch.arange(LONG_PAYLOAD, dtype=torch.float32)
 
 

@@ -15,9 +15,9 @@ from test_join import PATIENCE_S, coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster import worker as worker_module
-from gossamer.cluster.control import Client
+from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors, worker_folder
+from gossamer.cluster.process import worker as worker_module
 from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag

@@ -19,16 +19,16 @@ from processes import Cluster
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from gossamer.cluster.checkpoint import OWNER, WorkerCheckpoints
-from gossamer.cluster.connections import ProcessLink
+from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
-from gossamer.cluster.journal import Journal
-from gossamer.cluster.results import write_final, write_summary
-from gossamer.cluster.store import Store
-from gossamer.cluster.tape import TAPE
-from gossamer.cluster.tensor_file import read_tensors, write_tensors
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.checkpoint import OWNER, WorkerCheckpoints
+from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.storage.results import write_final, write_summary
+from gossamer.cluster.storage.tape import TAPE
+from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
@@ -169,7 +169,7 @@ async def test_training_goes_on_while_a_disk_is_full_for_a_while(
     with no_room_beyond(100):
         with pytest.raises(OSError, match="cannot write checkpoint"):  # nothing makes up for it
             await process._save(state, is_last=True)
-        monkeypatch.setattr("gossamer.cluster.worker.UNSAVED_AT_MOST_S", 0.0)
+        monkeypatch.setattr("gossamer.cluster.process.worker.UNSAVED_AT_MOST_S", 0.0)
         with pytest.raises(OSError, match="cannot write checkpoint"):
             await process._save(state)
 

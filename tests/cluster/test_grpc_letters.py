@@ -10,9 +10,9 @@ import pytest
 import torch
 from transports import RUN, connected
 
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.receiving import Receiver
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.receiver import Receiver
 from gossamer.comm.letters import Letter
 from gossamer.comm.traffic import CONTROL
 

@@ -15,11 +15,11 @@ from test_join import PATIENCE_S, coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster import tensor_file
-from gossamer.cluster.clock import Clock
+from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
-from gossamer.cluster.site import LoneProcess
-from gossamer.cluster.trainer import ProcessProgress
+from gossamer.cluster.join.site import LoneProcess
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.cluster.storage import tensor_file
 from gossamer.errors import TooLate
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report
@@ -31,7 +31,7 @@ NUM_TENSORS = 6
 
 @pytest.fixture(autouse=True)
 def all_work_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.cluster.trainer.MOMENT_S", 0.0, raising=False)
+    monkeypatch.setattr("gossamer.cluster.process.trainer.MOMENT_S", 0.0, raising=False)
 
 
 def until(condition: Callable[[], object]) -> None:

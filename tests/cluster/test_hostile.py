@@ -22,13 +22,13 @@ from hypothesis import strategies as st
 from torch import Tensor
 from transports import RUN, connected, run
 
-from gossamer.cluster import wire
-from gossamer.cluster.certs import Credentials, issue
-from gossamer.cluster.connections import open_channel
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.outbox import MESSAGE, SERVICE, WAITS, WITHDRAW
-from gossamer.cluster.transport import GrpcTransport
-from gossamer.cluster.wire import Header, Reason, Reply
+from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.net.channels import open_channel
+from gossamer.cluster.transport import wire
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WAITS, WITHDRAW
+from gossamer.cluster.transport.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError, LinkFailed, TimedOut

@@ -22,16 +22,16 @@ from torch import nn
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.certs import COORDINATOR, Credentials, issue
-from gossamer.cluster.clock import Clock
-from gossamer.cluster.control import Client
-from gossamer.cluster.coordinator import serve
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.clock import Clock
+from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import own_configuration
-from gossamer.cluster.own_model import OwnModel
-from gossamer.cluster.own_optimizer import OwnOptimizer
-from gossamer.cluster.pacing import Line
+from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.optimizer import OwnOptimizer
+from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.turns import EndOfPart
+from gossamer.cluster.transport.pacing import Line
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
 from gossamer.members.membership import Membership
 from gossamer.members.messages import Report
@@ -652,7 +652,7 @@ def test_master_weights_follow_the_agreement_or_end_the_worker(
 def test_an_error_of_the_users_own_leaves_the_run(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "gossamer.cluster.coordinator")
+    caplog.set_level("INFO", "gossamer.cluster.coordinator.server")
     method = gm.LocalSGD(inner_steps=2)
     model = TinyMLP(num_hidden=8).build()
     with coordinator(tmp_path, method, workers=1, rounds=2) as address:
@@ -696,7 +696,7 @@ def test_the_others_wait_for_one_that_is_at_work(
     slow_step: int,
 ) -> None:
     """It works for longer than the deadline, by the coordinator's clock, and then fails."""
-    caplog.set_level("INFO", "gossamer.cluster.coordinator")
+    caplog.set_level("INFO", "gossamer.cluster.coordinator.server")
     method, report = gm.LocalSGD(inner_steps=2), Membership.report
     ahead_s = 0.0
     heard = threading.Event()  # the one that is busy
@@ -806,7 +806,7 @@ def test_the_rate_of_the_line_is_the_transports(
         rates.append(rate)
         return Line(rate)
 
-    monkeypatch.setattr("gossamer.cluster.transport.Line", noted)
+    monkeypatch.setattr("gossamer.cluster.transport.endpoint.Line", noted)
     method, model = gm.LocalSGD(inner_steps=2), TinyMLP(num_hidden=8).build()
     with (
         coordinator(tmp_path, method, workers=1, rounds=1) as address,

@@ -16,7 +16,7 @@ LAUNCHER = "setsid sleep 1000 & echo $!; "
 
 
 def keeper(folder: Path, *words: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "gossamer.cluster.keeper", str(folder), *words]
+    command = [sys.executable, "-m", "gossamer.launch.reaper", str(folder), *words]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from processes import Cluster, Process
 
-from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.comm.donation import digest
 from gossamer.members.messages import LEAD_ROUNDS
 from gossamer.sim.simulate import simulate

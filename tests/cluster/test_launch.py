@@ -20,22 +20,22 @@ from rich.console import Console
 from torch import nn
 
 from gossamer import cli
-from gossamer.cluster.book import Book
-from gossamer.cluster.checkpoint import WorkerCheckpoints
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.coordinator import Coordinator
+from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
 from gossamer.cluster.job import Job
-from gossamer.cluster.launch import Supervisor, describe_exit, parse_event, start_here
-from gossamer.cluster.results import write_final
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.results import write_final
+from gossamer.cluster.storage.totals import Book
 from gossamer.comm.context import MethodState
 from gossamer.commands.init import KINDS
 from gossamer.commands.launch import _as_launched
-from gossamer.commands.launching import LaunchPlan, RecipeSession
 from gossamer.commands.processes import _coordinated, prepare_process, run_process
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
+from gossamer.launch.supervisor import Supervisor, describe_exit, parse_event, start_here
 from gossamer.members.messages import Status, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
@@ -350,7 +350,7 @@ async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
     await coordinator.start()
     coordinator.membership.seats[1].cause = "hang"
     coordinator.ended.set()
-    monkeypatch.setattr("gossamer.commands.session.REFRESH_S", 0.01)
+    monkeypatch.setattr("gossamer.launch.session.REFRESH_S", 0.01)
     await session._supervise()
     await coordinator.close(0.0)
     folder.close()

@@ -16,12 +16,12 @@ import pytest
 from recipes import RECIPE
 
 from gossamer import cli
-from gossamer.cluster.certs import issue
-from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.job import Job
-from gossamer.cluster.launch import parse_event
+from gossamer.cluster.net.certs import issue
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.commands.processes import run_process
 from gossamer.errors import CheckpointError, TooLate
+from gossamer.launch.supervisor import parse_event
 from gossamer.methods import build_method
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
@@ -214,7 +214,7 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
         options["listener"]("waiting", {"message": "for worker 0"})
         return SimpleNamespace(phase="ended", num_rounds=3, failure=None)
 
-    monkeypatch.setattr("gossamer.cluster.coordinator.serve", serve)
+    monkeypatch.setattr("gossamer.cluster.coordinator.server.serve", serve)
     settings = ["--set", "train.workers=1", "--set", "measure.every=0"]
     assert cli.run(["coordinator", "r.toml", *settings]) == 0
     more = "" if listens == joined else " --listen ITS-ADDRESS:7701"

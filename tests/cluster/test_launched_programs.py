@@ -15,14 +15,14 @@ from test_launch import PATIENCE_S, wait_for
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.certs import Credentials, issue
-from gossamer.cluster.placement import Placement
-from gossamer.cluster.programs import SiteProgram
+from gossamer.cluster.environment import Placement
+from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.commands.launched_program import ProgramSession, new_run, stopped_run
-from gossamer.commands.placing import Needs, _issued, places_of
 from gossamer.commands.status import _certificates_of
 from gossamer.errors import ConfigError
+from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
+from gossamer.launch.programs import SiteProgram
+from gossamer.launch.resources import Needs, _issued, places_of
 from gossamer.members.seats import Seat
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from gossamer.cluster.link_speed import LinkSpeed, measure_link
+from gossamer.cluster.probe import LinkSpeed, measure_link
 from gossamer.errors import CommError
 from gossamer.testing.harness import Endpoints
 from gossamer.testing.simulated import SimHarness

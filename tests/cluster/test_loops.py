@@ -15,7 +15,7 @@ from test_join import PATIENCE_S, coordinator
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.control import Client
+from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors
 from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.cluster.connections import CONNECT_KEEPALIVES
+from gossamer.cluster.net.channels import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
 from gossamer.members.dismissal import dismiss, is_dismissed
 from gossamer.members.log import MemberLog

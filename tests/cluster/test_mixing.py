@@ -15,7 +15,7 @@ from programs import make_job
 from test_join import coordinator, own_worker
 
 from gossamer import cli
-from gossamer.cluster.results import read_summary
+from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import RunFailed
 from gossamer.methods import GASLoC
 from gossamer.report.outcomes import row_of

@@ -19,8 +19,8 @@ from test_launch import wait_for
 from test_launched_programs import PROGRAM
 
 import warm_python
-from gossamer.cluster.on_ray import import_ray
 from gossamer.errors import ConfigError
+from gossamer.launch.ray_backend import import_ray
 from gossamer.report.run_folder import RunFolder
 
 PATIENCE_S = 600.0  # ends what hangs; on a busy machine Ray alone takes minutes to start a process

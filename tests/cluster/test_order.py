@@ -11,8 +11,8 @@ import pytest
 import torch
 from transports import connected
 
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Round, Tag
 from gossamer.comm.ledger import Ledger

@@ -16,10 +16,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from gossamer.cluster.overwrites import OverwriteCheck
-from gossamer.cluster.own_model import MANY_LOOKS, OwnModel
-from gossamer.cluster.own_optimizer import OwnOptimizer, OwnSchedule
-from gossamer.cluster.turns import EndOfPart, Turns
+from gossamer.cluster.join.engine import MANY_LOOKS, OwnModel
+from gossamer.cluster.join.handoff import EndOfPart, Turns
+from gossamer.cluster.join.master_weights import OverwriteCheck
+from gossamer.cluster.join.optimizer import OwnOptimizer, OwnSchedule
 from gossamer.errors import ConfigError
 from gossamer.members.participant import Stopped
 

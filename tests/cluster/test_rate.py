@@ -13,9 +13,9 @@ import pytest
 import torch
 from transports import connected
 
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.pacing import Line, Watchdog
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.pacing import Line, Watchdog
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError
 

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from gossamer.cluster.reservations import Reservations, keep_place
+from gossamer.cluster.coordinator.reservations import Reservations, keep_place
 from gossamer.members.messages import ReserveRequest
 from gossamer.members.plan import EventRefused, Plan
 from gossamer.members.seats import Seat
@@ -25,7 +25,7 @@ def test_a_place_is_kept_while_its_process_lives_and_for_an_hour(
     async def dial(address: str, _: float) -> str:
         return "accepted" if address in alive else "refused"
 
-    monkeypatch.setattr("gossamer.cluster.reservations.dial", dial)
+    monkeypatch.setattr("gossamer.cluster.coordinator.reservations.dial", dial)
     plan, clock = Plan(num_workers=2, num_rounds=1, deadline_s=9.0), Clock()
     seats = [Seat(worker, "worker") for worker in range(2)]
     places = Reservations(plan, lambda: seats, lambda: clock.now_s)

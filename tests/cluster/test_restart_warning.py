@@ -9,8 +9,8 @@ import pytest
 from test_join import coordinator, own_worker
 
 import gossamer as gm
-from gossamer.cluster.checkpoint import SyncerCheckpoints
-from gossamer.cluster.folder_settings import restart_warning
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
+from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.comm.context import MethodState
 
 

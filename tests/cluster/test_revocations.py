@@ -15,14 +15,15 @@ from test_coordinator import Worker, running
 from transports import connected
 
 from gossamer.cli import run
-from gossamer.cluster import certs, coordinator, expiry
-from gossamer.cluster.certs import VALID_FOR, Credentials, identity_of
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.control import Client, JoinRefused
-from gossamer.cluster.coordinator import Coordinator
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.coordinator import server
+from gossamer.cluster.coordinator.client import Client, JoinRefused
+from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.net import certs, expiry
+from gossamer.cluster.net.certs import VALID_FOR, Credentials, identity_of
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, LinkFailed
 
@@ -30,7 +31,7 @@ from gossamer.errors import ConfigError, LinkFailed
 @pytest.fixture
 def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder with the authority's key; `old` beside it is a copy from before any revocation."""
-    monkeypatch.setattr(coordinator, "CERTIFICATES_EVERY_S", 0.02)
+    monkeypatch.setattr(server, "CERTIFICATES_EVERY_S", 0.02)
     certs.issue(tmp_path / "made", 2, ["node.example"])
     shutil.copytree(tmp_path / "made", tmp_path / "old")
     return tmp_path / "made"

@@ -12,7 +12,7 @@ import pytest
 from test_checkpoints import save
 from test_url_copies import copy_now, copy_of
 
-from gossamer.cluster import url_copy
+from gossamer.cluster.storage import remote
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.utils.checkpoint_folders import complete
 
@@ -29,7 +29,7 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         monkeypatch.setenv(name, str(tmp_path / "none"))
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
     endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 import torch.distributed as dist
 
-from gossamer.cluster import site_group
-from gossamer.cluster.site_group import GroupSite
+from gossamer.cluster.join import process_group
+from gossamer.cluster.join.process_group import GroupSite
 from gossamer.errors import RunFailed
 
 
@@ -39,8 +39,8 @@ def test_a_long_wait_names_it_too(
         def emit(self, record: logging.LogRecord) -> None:
             logged.set()
 
-    monkeypatch.setattr(site_group, "CONNECTED_S", 0.0)
-    monkeypatch.setattr(site_group._log, "handlers", [caplog.handler, Noting()])
+    monkeypatch.setattr(process_group, "CONNECTED_S", 0.0)
+    monkeypatch.setattr(process_group._log, "handlers", [caplog.handler, Noting()])
     monkeypatch.setattr(dist, "new_group", lambda *_, **__: logged.wait(60))
     GroupSite(group)
     assert "set GLOO_SOCKET_IFNAME" in caplog.text

@@ -22,7 +22,7 @@ from test_join import PATIENCE_S, coordinator
 
 import gossamer as gm
 import warm_python
-from gossamer.cluster.control import Client
+from gossamer.cluster.coordinator.client import Client
 from gossamer.methods import build_method
 
 Line = dict[str, Any]

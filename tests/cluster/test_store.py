@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.store import SCHEMA_VERSION, Store
+from gossamer.cluster.coordinator.store import SCHEMA_VERSION, Store
 from gossamer.errors import CheckpointError, ConfigError
 
 # Saves version 1, then version 2, and kills itself at one statement of the second transaction.
@@ -70,7 +70,7 @@ def test_a_process_killed_while_it_writes_leaves_one_version_or_the_next(
 WRITER = """
 import sys
 from pathlib import Path
-from gossamer.cluster.store import Store
+from gossamer.cluster.coordinator.store import Store
 
 store = Store(Path(sys.argv[1]))
 for version in range(1, 10_000):

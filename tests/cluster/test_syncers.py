@@ -18,17 +18,17 @@ from processes import PATIENCE_S, Cluster
 from scavenging_runs import goes_on, has_merged, newest
 
 from gossamer import cli
-from gossamer.cluster.certs import issue
-from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.join import join
-from gossamer.cluster.syncer import SyncerProcess
+from gossamer.cluster.join.run import join
+from gossamer.cluster.net.certs import issue
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.comm.donation import digest
 from gossamer.comm.letters import LOST
 from gossamer.comm.state import shared_tensors
-from gossamer.commands.launching import first_round
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
+from gossamer.launch.recipe_session import first_round
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder

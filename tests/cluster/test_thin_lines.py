@@ -15,9 +15,9 @@ import pytest
 import torch
 from test_coordinator import RECIPE, running
 
-from gossamer.cluster.control import Client
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed
 from gossamer.testing.harness import numbers, same_bits

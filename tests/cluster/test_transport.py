@@ -12,13 +12,13 @@ import pytest
 import torch
 from transports import connected
 
-from gossamer.cluster.addresses import is_loopback
-from gossamer.cluster.inbox import Inbox
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.outbox import Sending
-from gossamer.cluster.route import Route
-from gossamer.cluster.transport import GrpcTransport
-from gossamer.cluster.wire import Header, Reply, pack_reply
+from gossamer.cluster.net.addresses import is_loopback
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.inbox import Inbox
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.route import Route
+from gossamer.cluster.transport.sender import Sending
+from gossamer.cluster.transport.wire import Header, Reply, pack_reply
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import (
@@ -61,7 +61,7 @@ async def test_a_receiver_that_closes_during_its_first_answer_logs_no_traceback(
                 asyncio.get_running_loop().call_soon(second.inbox.close)
             return pack_reply(reply)
 
-        monkeypatch.setattr("gossamer.cluster.receiving.pack_reply", pack)
+        monkeypatch.setattr("gossamer.cluster.transport.receiver.pack_reply", pack)
         with pytest.raises(CommError):
             await first.send(1, TAG, VALUES).delivered()
     assert not [record for record in caplog.records if record.exc_info]

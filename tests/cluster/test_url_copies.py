@@ -22,9 +22,9 @@ from test_join import coordinator
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster import url_copy
-from gossamer.cluster.checkpoint import WorkerCheckpoints
-from gossamer.cluster.url_copy import Home, UrlCopy
+from gossamer.cluster.storage import remote
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.utils.files import refuse_url
@@ -171,7 +171,7 @@ def test_the_last_copy_is_tried_again(
     tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has the trained model, and the machine may vanish with its disk."""
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", (0.0, 0.0))
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", (0.0, 0.0))
     there, told = tmp_path / "there", list[str]()
     save(1)
     copy = copy_of(tmp_path / "here", f"file://{there}", told)
@@ -190,7 +190,7 @@ def test_the_last_copy_is_tried_again(
 def test_a_url_that_fails_is_said_and_ends_nothing(
     tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
     told: list[str] = []
     (tmp_path / "file").touch()
     save(1)
@@ -208,7 +208,7 @@ def test_a_url_that_fails_is_said_and_ends_nothing(
 def test_a_broken_connection_is_opened_again(
     tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
     told: list[str] = []
     copy = copy_of(tmp_path / "here", "server://host/run", told)
     save(1)
@@ -240,7 +240,7 @@ def test_a_copy_that_failed_half_way_is_completed(
 def test_a_checkpoint_of_an_unknown_version_stays_at_the_url(
     tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
     there, told = tmp_path / "there", list[str]()
     state = there / "round-000001/state.json"
     state.parent.mkdir(parents=True)
@@ -266,7 +266,7 @@ def test_secrets_in_a_url_are_not_printed_or_stored(
     url: str, server: type[Server], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(url_copy, "LAST_PAUSES_S", ())
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
     home, told = Home.of(url).below("worker-000", run_id="0"), list[str]()
     assert urlsplit(home.url).path == "/run/worker-000"
     copy = UrlCopy(home, stem="round-", warn=told.append)
@@ -294,7 +294,7 @@ def test_a_url_that_does_not_answer_is_told_of(
 ) -> None:
     told, found = list[str](), Event()
     copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there", told)
-    monkeypatch.setattr(url_copy, "TOLD_EVERY_S", 0.01)
+    monkeypatch.setattr(remote, "TOLD_EVERY_S", 0.01)
     monkeypatch.setattr(copy, "_fetch", lambda _: found.wait(20))
 
     def warn(text: str) -> None:

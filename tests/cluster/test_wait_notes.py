@@ -1,6 +1,6 @@
 """A process says whom it waits for."""
 
-from gossamer.cluster.wait_notes import WaitNotes
+from gossamer.cluster.process.wait_log import WaitNotes
 from gossamer.members.messages import Peer
 
 SLOW = [Peer(worker=1, role="worker", address="10.0.0.1:1", incarnation=1, phase="running")]

@@ -12,8 +12,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.cluster import wire
-from gossamer.cluster.wire import DTYPES, Header, Reason, Refused, Reply
+from gossamer.cluster.transport import wire
+from gossamer.cluster.transport.wire import DTYPES, Header, Reason, Refused, Reply
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import LinkFailed

@@ -15,8 +15,8 @@ from torch import nn
 import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.export import save_model
-from gossamer.cluster.journal import Journal
-from gossamer.cluster.own_model import OwnModel
+from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.storage.journal import Journal
 from gossamer.report.run_folder import RunFolder
 
 

@@ -16,7 +16,7 @@ import pytest
 import torch
 from processes import Cluster
 
-from gossamer.cluster.tensor_file import CLOSES, Aside
+from gossamer.cluster.storage.tensor_file import CLOSES, Aside
 from gossamer.utils.host_memory import return_freed_memory
 
 PROGRAM = """

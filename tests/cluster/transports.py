@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.certs import Credentials
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 
 RUN = "run"
 

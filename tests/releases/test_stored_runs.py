@@ -16,8 +16,8 @@ from released_loop import train
 from safetensors.torch import load_file
 
 from gossamer import cli
-from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.coordinator import Coordinator
+from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.training.causal_settings import CausalLMSettings

@@ -14,10 +14,10 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.job import Job
-from gossamer.cluster.journal import Journal
-from gossamer.cluster.tape import Tape
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.storage.tape import Tape
 from gossamer.errors import UnknownVersion
 from gossamer.training.problems import TinyMLP
 

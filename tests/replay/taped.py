@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.tape import TAPE, Tape
+from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.comm.context import MethodState
 from gossamer.comm.letters import Letter
 from gossamer.members.context import WorkerContext

@@ -14,8 +14,8 @@ from taped import Taped, tape_simulations
 from torch import Tensor
 
 from gossamer import cli
-from gossamer.cluster import tape
 from gossamer.cluster.job import Job
+from gossamer.cluster.storage import tape
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.members.context import WorkerContext

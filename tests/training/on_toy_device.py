@@ -23,17 +23,17 @@ from test_join import coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.connections import ProcessLink
-from gossamer.cluster.copier import Copier, Copy
 from gossamer.cluster.job import Job
-from gossamer.cluster.site_group import GroupSite
-from gossamer.cluster.syncer import SyncerProcess
-from gossamer.cluster.trainer import ProcessProgress
-from gossamer.cluster.worker import WorkerProcess
+from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
-from gossamer.commands.launching import LaunchPlan, Measurer
 from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
 from gossamer.recipe.loading import load_recipe

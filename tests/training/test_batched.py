@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.commands.running import simulate_prepared
 from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.experiments.single import simulate_prepared
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, LocalSGD, build_method
 from gossamer.recipe.loading import build_recipe

@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.own_model import OwnModel
-from gossamer.cluster.trainer import ProcessProgress, ThreadTrainer
+from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing

@@ -13,8 +13,8 @@ from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Job
-from gossamer.cluster.selection import select_models
-from gossamer.cluster.tensor_file import storable, write_tensors
+from gossamer.cluster.storage.selection import select_models
+from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.training.engine import Engine

@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.results import FINAL, write_final
+from gossamer.cluster.storage.results import FINAL, write_final
 from gossamer.comm.donation import Moments
 from gossamer.members.plan import KEEPALIVE_S
 from gossamer.methods.base import Method, training_of

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.cluster.addresses import join_address, split_address
+from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.members.plan import KEEPALIVE_S, Plan
 from gossamer.members.seats import ALIVE, Seat, check_none_left_behind

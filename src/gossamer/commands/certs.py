@@ -66,7 +66,7 @@ def certs(
         gossamer certs --out certs --revoke worker-3
     """
     with needs_extra("cluster", "making certificates"):
-        from gossamer.cluster import certs as authority
+        from gossamer.cluster.net import certs as authority
 
     names, hosts = list(dict.fromkeys(revoke or [])), host or []
     if workers is None and (extend or not names):

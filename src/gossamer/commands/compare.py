@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from gossamer.commands.cells import usable_cores
 from gossamer.commands.options import (
     JsonOption,
     MethodOption,
@@ -25,6 +24,7 @@ from gossamer.commands.options import (
     print_note,
 )
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.experiments.pool import usable_cores
 from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
@@ -287,8 +287,8 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
 
 def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | None = None) -> None:
     """Raise `ConfigError` for what is wrong with any of the runs, before the first starts."""
-    from gossamer.commands.running import check_simulated
-    from gossamer.commands.tuning import TunedRange, import_optuna
+    from gossamer.experiments.single import check_simulated
+    from gossamer.experiments.tuning import TunedRange, import_optuna
     from gossamer.recipe.validation import prepare
 
     check_simulated(base, "`launch` for each method")
@@ -319,9 +319,9 @@ def run_comparison(
 
     Raises `RunFailed` where no run has learned anything.
     """
-    from gossamer.commands.running import stopping_on_signals
-    from gossamer.commands.side_by_side import Runner
-    from gossamer.commands.tuning import tune
+    from gossamer.experiments.runner import Runner
+    from gossamer.experiments.single import stopping_on_signals
+    from gossamer.experiments.tuning import tune
     from gossamer.report.comparison import resume_command
     from gossamer.report.tables import comparison_table, stdout_console
     from gossamer.utils.checkpoint_folders import FolderLock

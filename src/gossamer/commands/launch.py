@@ -26,8 +26,8 @@ from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
-    from gossamer.commands.launching import LaunchPlan
-    from gossamer.commands.placing import On
+    from gossamer.launch.recipe_session import LaunchPlan
+    from gossamer.launch.resources import On
     from gossamer.recipe.loading import Recipe
 
 # What may change when a run is continued; the workers' number, as newcomers take a donor's state.
@@ -156,16 +156,16 @@ def launch(
 def _launch_program(
     asked: dict[str, Any], changes: list[str], out: Path | None, resume: Path | None, *, json: bool
 ) -> None:
-    from gossamer.commands import launched_program
+    from gossamer.launch import program_session
     from gossamer.report.cluster_view import worker_table
     from gossamer.report.tables import stdout_console
 
     given = {key: value for key, value in asked.items() if value not in (None, ())}
     if resume is not None:
-        plan = launched_program.stopped_run(resume, given, changes)
+        plan = program_session.stopped_run(resume, given, changes)
     else:
-        plan = launched_program.new_run(given, changes, out)
-    summary = launched_program.carry_out(plan)
+        plan = program_session.new_run(given, changes, out)
+    summary = program_session.carry_out(plan)
     if json:
         print_json(summary)
     else:
@@ -205,9 +205,9 @@ def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) ->
 
 
 def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan:
-    from gossamer.commands.launching import LaunchPlan
     from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
+    from gossamer.launch.recipe_session import LaunchPlan
     from gossamer.report.run_folder import RunFolder
 
     recipe = _as_launched(load_cluster_recipe(path, changes))
@@ -217,9 +217,9 @@ def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan
 
 
 def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> LaunchPlan:
-    from gossamer.commands.launching import LaunchPlan, clear, first_round
     from gossamer.commands.train import check_end, resumed_recipe
     from gossamer.deployment import job_of
+    from gossamer.launch.recipe_session import LaunchPlan, clear, first_round
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
@@ -274,9 +274,9 @@ def _carry_out(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     """Run it. An error leaves with notes: where the files are, and how to go on."""
     import torch
 
-    from gossamer.commands.launching import STORE, RecipeSession
-    from gossamer.commands.placing import Needs, places_of
-    from gossamer.commands.session import follow
+    from gossamer.launch.recipe_session import STORE, RecipeSession
+    from gossamer.launch.resources import Needs, places_of
+    from gossamer.launch.session import follow
 
     recipe, folder = plan.recipe, plan.folder
     threads, workers = recipe.run.threads or 1, recipe.train.workers
@@ -315,7 +315,7 @@ def _check_room(recipe: Recipe, job: Job) -> None:
     """Raise `ConfigError` where all workers together do not fit into this machine's memory."""
     import torch
 
-    from gossamer.commands.running import check_room
+    from gossamer.experiments.single import check_room
     from gossamer.training.layout import ParameterLayout
 
     with torch.device("meta"):
@@ -326,8 +326,8 @@ def _check_room(recipe: Recipe, job: Job) -> None:
 
 def _check_local(recipe: Recipe) -> None:
     """Raise `ConfigError` where a process of this machine would be refused."""
-    from gossamer.cluster.addresses import is_wildcard, split_address
-    from gossamer.cluster.certs import place_name
+    from gossamer.cluster.net.addresses import is_wildcard, split_address
+    from gossamer.cluster.net.certs import place_name
     from gossamer.deployment import credentials_of
 
     workers, cluster = recipe.train.workers, recipe.cluster

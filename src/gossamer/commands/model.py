@@ -166,7 +166,7 @@ def _of_run(path: Path) -> _Trained:
 
 
 def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Trained:
-    from gossamer.commands.running import (
+    from gossamer.experiments.single import (
         check_simulated,
         device_note,
         simulate_prepared,

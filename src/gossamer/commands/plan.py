@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.commands.cells import cores_to_fork_on, run_cells
 from gossamer.commands.options import (
     JsonOption,
     SetOption,
@@ -20,6 +19,7 @@ from gossamer.commands.options import (
     print_note,
 )
 from gossamer.errors import ConfigError
+from gossamer.experiments.pool import cores_to_fork_on, run_cells
 
 if TYPE_CHECKING:
     from rich.console import Console

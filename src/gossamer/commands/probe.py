@@ -75,7 +75,7 @@ def probe(
         gossamer probe --join 10.0.0.1:7700 --listen 10.0.0.2:7701 --certs certs
     """
     require_cluster_extra()
-    from gossamer.cluster.certs import certified_worker
+    from gossamer.cluster.net.certs import certified_worker
     from gossamer.cluster.probe import Probe
     from gossamer.deployment import credentials_of
 

@@ -25,8 +25,8 @@ from gossamer.commands.options import (
     print_json,
     print_note,
 )
-from gossamer.commands.own_loops import SETTINGS, of_own_loops
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
+from gossamer.launch.program_recipe import SETTINGS, of_own_loops
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.files import refuse_url
@@ -34,8 +34,8 @@ from gossamer.utils.shell import gossamer_command, needs_extra
 from gossamer.utils.signals import handling_signals
 
 if TYPE_CHECKING:
-    from gossamer.cluster.connections import ProcessLink
-    from gossamer.cluster.process import Events, Process
+    from gossamer.cluster.net.channels import ProcessLink
+    from gossamer.cluster.process.base import Events, Process
     from gossamer.members.messages import Role, Status
     from gossamer.recipe.loading import Recipe
 
@@ -143,8 +143,8 @@ def coordinator(
     """
     _log_with_times()
     require_cluster_extra()
-    from gossamer.cluster.certs import place_in_words
-    from gossamer.cluster.coordinator import serve
+    from gossamer.cluster.coordinator.server import serve
+    from gossamer.cluster.net.certs import place_in_words
     from gossamer.deployment import coordinator_of, credentials_of
 
     loaded, configuration = _coordinated(recipe, method, workers, rounds, changes or [])
@@ -218,7 +218,7 @@ def _worker_command(
     recipe: Path, address: str, changes: list[str] | None, certs: Path | None
 ) -> str:
     """Return the command that a worker joins with."""
-    from gossamer.cluster.addresses import is_loopback, reachable, split_address
+    from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
 
     options = [word for change in changes or [] for word in ("--set", change)]
     options += ["--certs", str(certs)] if certs is not None else []
@@ -278,11 +278,11 @@ def worker(
         gossamer worker cluster --join 127.0.0.1:7700
     """
     require_cluster_extra()
-    from gossamer.cluster.url_copy import Home
+    from gossamer.cluster.storage.remote import Home
 
     loaded = prepare_process(recipe, changes or [], out=Home.of(out).folder)
     _check_index(loaded, index)
-    from gossamer.cluster.worker import WorkerProcess
+    from gossamer.cluster.process.worker import WorkerProcess
     from gossamer.deployment import job_of
     from gossamer.training.devices import auto_note
 
@@ -311,8 +311,8 @@ def connection_of(
     rate: str | None,
 ) -> tuple[int | None, ProcessLink]:
     """Return a process's index, and how it is connected."""
-    from gossamer.cluster.certs import own_credentials
-    from gossamer.cluster.connections import ProcessLink
+    from gossamer.cluster.net.certs import own_credentials
+    from gossamer.cluster.net.channels import ProcessLink
     from gossamer.deployment import line_of
 
     cluster = recipe.cluster

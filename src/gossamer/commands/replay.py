@@ -162,8 +162,8 @@ def _replay(
     """Repeat the run, and return its summary."""
     import torch
 
-    from gossamer.commands.running import device_note
     from gossamer.deployment import job_of
+    from gossamer.experiments.single import device_note
     from gossamer.measure.replicas import average, measure_replicas
     from gossamer.replay.conductor import Replay
     from gossamer.replay.tapes import unlike
@@ -217,7 +217,7 @@ def _told(run: Path, outcome: ReplayedWorker, *, is_same: bool) -> dict[str, Any
 def _digest_in(run: Path, outcome: ReplayedWorker) -> str | None:
     """Return the digest of what the run has left of a worker after these rounds."""
     from gossamer.cluster.export import read_vectors, worker_folder
-    from gossamer.cluster.results import FINAL
+    from gossamer.cluster.storage.results import FINAL
     from gossamer.measure.replicas import sha256_of
 
     folder = worker_folder(run, outcome.worker)

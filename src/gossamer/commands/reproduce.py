@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.commands import bandwidth, goodput
-from gossamer.commands.cells import print_findings, usable_cores
+from gossamer.commands import plan_bandwidth, plan_goodput
 from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
+from gossamer.experiments.pool import print_findings, usable_cores
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
@@ -70,7 +70,7 @@ def reproduce(
 
         gossamer reproduce gasloc/many-steps --results losses.jsonl --show
     """
-    from gossamer.commands.running import device_note, stopping_on_signals
+    from gossamer.experiments.single import device_note, stopping_on_signals
     from gossamer.reproduce.catalogue import TABLES, find_tables
     from gossamer.reproduce.findings import Findings, Order
     from gossamer.reproduce.tuned import Results
@@ -126,13 +126,13 @@ def _planned_tables() -> dict[str, PublishedTable]:
             "decoupled-diloco/goodput",
             "goodput and uptime under failing chips",
             "two minutes",
-            lambda order: goodput.findings(goodput.computed(jobs=jobs)),
+            lambda order: plan_goodput.findings(plan_goodput.computed(jobs=jobs)),
         ),
         PublishedTable(
             "decoupled-diloco/bandwidth",
             "bandwidth for a given utilisation",
             "half a minute",
-            lambda order: bandwidth.findings(bandwidth.computed(jobs=jobs)),
+            lambda order: plan_bandwidth.findings(plan_bandwidth.computed(jobs=jobs)),
         ),
     )
     return {table.name: table for table in tables}

@@ -20,8 +20,8 @@ from gossamer.utils.shell import gossamer_command
 from gossamer.utils.text_files import read_text
 
 if TYPE_CHECKING:
-    from gossamer.cluster.certs import Credentials
-    from gossamer.cluster.control import Client
+    from gossamer.cluster.coordinator.client import Client
+    from gossamer.cluster.net.certs import Credentials
 
 PATIENCE_S = 10.0  # for an answer
 
@@ -50,7 +50,7 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
     if json:
         print_json(answer)
         return
-    from gossamer.cluster.certs import place_in_words
+    from gossamer.cluster.net.certs import place_in_words
     from gossamer.report.cluster_view import worker_table
     from gossamer.report.event_lines import event_line
     from gossamer.report.tables import stdout_console
@@ -85,7 +85,7 @@ def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]
     Raises `ConfigError` where there is no such run, and `RunFailed` where nobody answers.
     """
     require_cluster_extra()
-    from gossamer.cluster.control import Client
+    from gossamer.cluster.coordinator.client import Client
 
     if not Path(run).is_dir() and ":" not in run:
         raise ConfigError(
@@ -110,8 +110,8 @@ def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]
 
 
 def _address_of(folder: Path) -> str:
-    from gossamer.cluster.addresses import reachable
-    from gossamer.cluster.store import ADDRESS_SUFFIX
+    from gossamer.cluster.coordinator.store import ADDRESS_SUFFIX
+    from gossamer.cluster.net.addresses import reachable
 
     files = sorted(folder.glob(f"*{ADDRESS_SUFFIX}"))
     if len(files) != 1:
@@ -130,7 +130,7 @@ def _certificates_of(folder: Path) -> Path | None:
         return folder / "certs"
     named, config = None, folder / "config.toml"
     if (folder / PROGRAM_JSON).is_file():
-        from gossamer.commands.launched_program import LaunchedProgram
+        from gossamer.launch.program_session import LaunchedProgram
         from gossamer.report.run_folder import read_json_object
 
         recipe, _ = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON)).resolved()
@@ -147,7 +147,7 @@ def _credentials(folder: Path | None) -> Credentials | None:
     """Return the coordinator's certificate in a folder, or else the first that is there."""
     if folder is None:
         return None
-    from gossamer.cluster.certs import COORDINATOR, Credentials
+    from gossamer.cluster.net.certs import COORDINATOR, Credentials
 
     keys = sorted(path.name.removesuffix("-key.pem") for path in folder.glob("*-key.pem"))
     names = [name for name in keys if name != "ca"]

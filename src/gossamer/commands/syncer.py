@@ -57,7 +57,7 @@ def syncer(
         gossamer syncer my.toml --join 10.0.0.1:7700 --certs certs --listen 10.0.0.9:7701
     """
     loaded = prepare_process(recipe, changes or [], out=out)
-    from gossamer.cluster.syncer import SyncerProcess
+    from gossamer.cluster.process.syncer import SyncerProcess
     from gossamer.deployment import job_of
 
     index, link = connection_of(

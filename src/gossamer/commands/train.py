@@ -69,7 +69,7 @@ def train(
 
         gossamer train --resume runs/small --set train.rounds=40
     """
-    from gossamer.commands.running import check_room, check_simulated
+    from gossamer.experiments.single import check_room, check_simulated
     from gossamer.recipe.loading import load_recipe
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
@@ -108,7 +108,7 @@ def train_and_tell(
     prepared: Prepared, folder: RunFolder, checkpoint: Path | None = None, *, json: bool
 ) -> None:
     """Simulate a run in its folder, from a checkpoint where one is given, and print its results."""
-    from gossamer.commands.running import carry_out, stopping_on_signals
+    from gossamer.experiments.single import carry_out, stopping_on_signals
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.progress import Display
     from gossamer.report.tables import comparison_table, stdout_console

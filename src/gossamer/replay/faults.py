@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from gossamer.cluster.tape import FINISHED
+from gossamer.cluster.storage.tape import FINISHED
 from gossamer.members.messages import LEAD_ROUNDS
 from gossamer.replay.tapes import TapedPart
 from gossamer.sim.faults import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
-from gossamer.cluster.tape import FINISHED
+from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState, TrainReport
 from gossamer.comm.donation import Donation, accept, donate, pack
 from gossamer.comm.ledger import Ledger

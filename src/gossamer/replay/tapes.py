@@ -1,4 +1,4 @@
-"""Reading the event tapes of a run; `gossamer.cluster.tape` says what is in them."""
+"""Reading the event tapes of a run; `gossamer.cluster.storage.tape` says what is in them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossamer.cluster.certs import place_name
-from gossamer.cluster.tape import TAPE, TAPE_VERSION
+from gossamer.cluster.net.certs import place_name
+from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.members.course import Key

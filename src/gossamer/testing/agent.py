@@ -23,9 +23,9 @@ import torch
 from torch import Tensor
 
 from gossamer import errors
-from gossamer.cluster.certs import Credentials, worker_name
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.net.certs import Credentials, worker_name
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Transfer
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD

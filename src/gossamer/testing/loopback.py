@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.certs import Credentials, worker_name
-from gossamer.cluster.limits import Limits
-from gossamer.cluster.transport import GrpcTransport
+from gossamer.cluster.net.certs import Credentials, worker_name
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.testing.harness import SLACK_S, left_over
 

@@ -31,7 +31,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer import errors
-from gossamer.cluster.limits import Limits
+from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL

@@ -1,0 +1,112 @@
+"""The checks of a request before the membership gets it. They raise `EventRefused`."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Container
+from typing import Any, TypeVar
+
+from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
+from gossamer.cluster.net.certs import place_of
+from gossamer.cluster.net.channels import common_name_of
+from gossamer.errors import ConfigError
+from gossamer.members.messages import (
+    JoinRequest,
+    MalformedMessage,
+    Message,
+    Refusal,
+    RestoreRequest,
+    decode,
+)
+from gossamer.members.plan import EventRefused, Plan
+from gossamer.utils.fingerprint import fingerprint, first_difference
+
+_log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+
+
+def read(data: bytes, kind: type[M]) -> M:
+    """Return the request in `data`."""
+    try:
+        message = decode(data, kind)
+    except MalformedMessage as error:
+        raise EventRefused(error.code, str(error), permanent=True) from None
+    if isinstance(message, Refusal):
+        raise EventRefused("malformed", "a refusal is no request", permanent=True)
+    return message
+
+
+def refusal(error: EventRefused, context: Any) -> Refusal:
+    """Return the answer to a request that is refused.
+
+    Another protocol is logged here as well, as this machine may be the one to update.
+    """
+    if error.code == "protocol":
+        _log.warning("a process at %s is refused: %s", context.peer(), error)
+    return Refusal(code=error.code, message=str(error), permanent=error.permanent)
+
+
+def certified_place(context: Any, worker: int | None, plan: Plan) -> int:
+    """Return the place in a peer's certificate. Refuse it if that is not `worker`, where given."""
+    name = common_name_of(context)
+    place = place_of(name, plan.num_workers, plan.num_syncers)
+    if place is None or worker not in (None, place):
+        wanted = "a worker" if worker is None else f"worker {worker}"
+        raise EventRefused(
+            "identity", f"the certificate of {name!r} is not that of {wanted}", permanent=True
+        )
+    return place
+
+
+def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreRequest) -> None:
+    """Refuse a worker with another configuration than the run's, and name the first difference."""
+    if request.fingerprint == fingerprint(own):
+        return
+    try:
+        given = json.loads(request.configuration)
+    except (ValueError, RecursionError):
+        raise EventRefused("malformed", "the configuration is not JSON", permanent=True) from None
+    difference = first_difference(own, given)
+    raise EventRefused(
+        "configuration",
+        f"this worker's configuration is not the run's: {difference or 'fingerprints differ'} "
+        f"(the run's first); start it with the run's own recipe and files",
+        permanent=True,
+    )
+
+
+async def check_address(
+    address: str, own_host: str, keepalive_s: float, *, known: Container[str] = ()
+) -> list[str]:
+    """Refuse an address at which the worker cannot be reached; return warnings about others.
+
+    Args:
+        known: hosts that workers have taken part from, which may be reached again soon.
+    """
+    try:
+        host, port = split_address(address)
+    except ConfigError as error:
+        raise EventRefused("address", str(error), permanent=True) from None
+    if is_wildcard(host) or port == 0:
+        raise EventRefused(
+            "address",
+            f"nobody can connect to {address}: --advertise says where this worker is reached",
+            permanent=True,
+        )
+    warnings = []
+    wrong = (
+        f"the coordinator cannot connect to {address}; --advertise HOST:PORT names an "
+        f"address where this worker is reached, and its firewall must let that in"
+    )
+    if is_loopback(host) and not is_loopback(own_host):
+        wrong = (
+            f"other machines cannot connect to {address}; start this worker with --listen "
+            f"HOST:PORT, an address of its machine that they can reach"
+        )
+        warnings.append(wrong)
+        _log.warning("a worker joins: %s", wrong)
+    if await dial(address, keepalive_s) != "accepted":
+        raise EventRefused("address", wrong, permanent=host not in known)
+    return warnings

@@ -1,0 +1,491 @@
+"""The client of the coordinator, for workers, syncers and commands.
+
+Permanent errors end a call at once: a refused certificate, another protocol, another configuration.
+Temporary ones are retried with growing pauses: the coordinator restarts, or a place is still taken
+by a process that has just died. A coordinator that has ended with its run cannot be told from one
+that restarts, so a process that can do nothing without it gives up after `AWAY_PATIENCE_S`.
+
+A coordinator that has lost its store is sent the run's state, and takes the run over. If it holds
+another run, a process that trains continues without it, and keeps asking.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, TypeVar
+
+import grpc
+import grpc.aio
+
+from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
+from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
+from gossamer.cluster.net.revocations import REVOKED
+from gossamer.cluster.net.tls_diagnosis import tls_fault
+from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
+from gossamer.members.messages import (
+    MAX_MESSAGE_BYTES,
+    Accepted,
+    Dismissed,
+    DismissRequest,
+    JoinReply,
+    JoinRequest,
+    LeaveCause,
+    LeaveRequest,
+    MalformedMessage,
+    Message,
+    Mixing,
+    ReassignRequest,
+    Refusal,
+    Report,
+    Reserved,
+    ReserveRequest,
+    RestoreRequest,
+    Role,
+    Standing,
+    Status,
+    StatusRequest,
+    View,
+    WatchRequest,
+    decode,
+    encode,
+)
+from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED, UNDECIDED
+from gossamer.utils.fingerprint import canonical, fingerprint
+
+SERVICE = "gossamer.Coordinator"
+FORGOTTEN = "forgotten"  # code of a refusal: the coordinator can be told of the run by `Restore`
+AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
+_PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_TEMPORARY = frozenset(
+    {
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.INTERNAL,  # which a lost connection may look like
+        grpc.StatusCode.CANCELLED,
+        grpc.StatusCode.ABORTED,
+    }
+)
+_log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+
+
+class JoinRefused(ConfigError):
+    """Raised if the coordinator refuses a request for good; `code` as in `Refusal`."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class OtherRun(RunFailed):
+    """Raised if the coordinator holds another run than this process has joined."""
+
+
+class _Away(Exception):
+    """Raised if the coordinator cannot be reached, or may answer otherwise later."""
+
+    def __init__(self, message: str, refusal: Refusal | None = None) -> None:
+        super().__init__(message)
+        self.refusal = refusal
+
+
+class Client:
+    """A connection to the coordinator at `address`.
+
+    Args:
+        address: HOST:PORT of the coordinator.
+        credentials: this process's certificate; None only for an address on this machine.
+        keepalive_s: the run's; a connection without an answer for so long is replaced.
+        gives_up_s: after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for the log.
+
+    Raises `ConfigError` for an address elsewhere without credentials.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        credentials: Credentials | None = None,
+        keepalive_s: float = KEEPALIVE_S,
+        gives_up_s: float | None = None,
+    ) -> None:
+        protected_address(address, credentials)
+        self.address, self._credentials = address, credentials
+        self._gives_up_s = gives_up_s
+        self.calls: Counter[str] = Counter()  # made so far, by kind
+        self.me: JoinReply | None = None
+        self._joined: JoinRequest | None = None
+        self._view: View | None = None  # the newest
+        self._other_run = ""  # what a coordinator says that holds another run
+        self.connected = False
+        self._follows = asyncio.Event()  # the run; not between leaving it and joining it again
+        self._follows.set()
+        self._away_since_s: float | None = None  # since its last answer, where it is out of reach
+        self._random = random.Random(uuid.uuid4().int)  # spreads the retries
+        self._call_timeout_s = call_timeout_s(keepalive_s)
+        self._channel = open_channel(
+            address, COORDINATOR, credentials, keepalive_s, largest_bytes=2 * MAX_MESSAGE_BYTES
+        )
+
+    async def close(self) -> None:
+        """Close the connection."""
+        await self._channel.close()
+
+    # ------------------------------------------------------------------------------------ requests
+
+    async def reserve(
+        self, *, address: str, worker: int | None = None, patience_s: float = 120.0
+    ) -> Reserved:
+        """Reserve a place until `join`; wait for the coordinator if it cannot be reached.
+
+        Args:
+            address: where something listens for as long as this process lives.
+            worker, patience_s: see `join`.
+
+        Raises as `join` does.
+        """
+        request = ReserveRequest(worker=worker, address=address)
+        return await self._persist("Reserve", request, Reserved, patience_s, idle=True)
+
+    async def join(
+        self,
+        *,
+        address: str,
+        configuration: dict[str, Any],
+        worker: int | None = None,
+        role: Role = "worker",
+        run_id: str | None = None,
+        checkpoint_rounds: Sequence[int] = (),
+        generation: int = 0,
+        left_out: Sequence[tuple[int, int]] = (),
+        patience_s: float = 120.0,
+    ) -> JoinReply:
+        """Join the run; wait for the coordinator if it cannot be reached.
+
+        Args:
+            address: where the other workers reach this one's transport.
+            configuration: JSON document that must equal the coordinator's.
+            worker: the index wanted; None: the one in the certificate, or any that is free.
+            run_id: the run that the local state belongs to; None without one.
+            checkpoint_rounds: rounds completed in each checkpoint that is there.
+            generation, left_out: of these checkpoints, see `JoinRequest`.
+            patience_s: how long to wait for a place that is taken.
+
+        Raises `JoinRefused`, `ConfigError` if no connection is possible, and `RunFailed` if the
+        coordinator cannot be reached for `AWAY_PATIENCE_S`.
+        """
+        request = JoinRequest(
+            worker=worker,
+            role=role,
+            address=address,
+            nonce=uuid.uuid4().hex,
+            run_id=run_id,
+            checkpoint_rounds=tuple(checkpoint_rounds),
+            generation=generation,
+            left_out=tuple(left_out),
+            configuration=canonical(configuration),
+            fingerprint=fingerprint(configuration),
+        )
+        self.me = await self._persist("Join", request, JoinReply, patience_s, idle=True)
+        self._joined, self._view = request, self.me.view
+        self._follows.set()
+        return self.me
+
+    async def watch(self, position: Callable[[], tuple[int, int]]) -> AsyncIterator[View]:
+        """Yield each new view of the run, for ever; reconnect if the connection is lost.
+
+        Args:
+            position: returns the newest round started (or -1), and the rounds completed.
+
+        Raises `OutOfSync` where this worker was given up.
+        """
+        failures = 0
+        while True:
+            await self._follows.wait()
+            started, completed = position()
+            request = WatchRequest(
+                **self._identity(), round_started=started, rounds_completed=completed,
+                revision=0 if self._view is None else self._view.revision,
+            )  # fmt: skip
+            method: Any = self._channel.unary_stream(f"/{SERVICE}/Watch")
+            stream: grpc.aio.UnaryStreamCall[bytes, bytes] = method(encode(request))
+            self.calls["Watch"] += 1
+            try:
+                async for data in stream:
+                    view = self._view = self._read(data, View)
+                    failures = 0
+                    self._back()
+                    yield view
+                raise _Away("the coordinator has hung up")
+            except (grpc.aio.AioRpcError, _Away, ConfigError) as error:
+                failures += 1
+                await self._pause(await self._why_lost(error), failures)
+            finally:
+                stream.cancel()
+
+    async def _why_lost(self, error: grpc.aio.AioRpcError | _Away | ConfigError) -> str | None:
+        """Return why the run cannot be followed; None where the coordinator has it again."""
+        try:
+            if isinstance(error, ConfigError):
+                raise error
+            if isinstance(error, _Away) and _code(error) == FORGOTTEN:
+                return await self._restore()
+            return await self._away(error)
+        except ConfigError as refused:
+            return self._do_without(refused)
+
+    def _do_without(self, error: ConfigError) -> str:
+        """Return the text of a permanent error, if this process takes part in a run.
+
+        Training continues if the coordinator was started again with other certificates or by
+        another version. Raises `error` if this process does not take part, or is shut out.
+        """
+        is_revoked = isinstance(error, JoinRefused) and error.code == REVOKED
+        if self._joined is None or not self._follows.is_set() or is_revoked:
+            raise error
+        self._note_other_run(str(error))
+        return str(error)
+
+    async def _restore(self) -> str | None:
+        """Send the coordinator the run that it has lost; return why it does not take it over."""
+        assert self._joined is not None and self._view is not None
+        request = RestoreRequest(
+            **self._identity(), view=self._view,
+            configuration=self._joined.configuration, fingerprint=self._joined.fingerprint,
+        )  # fmt: skip
+        try:
+            await self._call("Restore", request, Accepted)
+        except _Away as error:
+            return str(error)
+        return None
+
+    async def report(self, standing: Standing) -> bool:
+        """Report how far this process is; without retries, as the next report replaces this one.
+
+        Returns whether the coordinator has it. Raises `OutOfSync` if this process was given up.
+        """
+        if not self._follows.is_set():
+            return False
+        try:
+            await self._call("Report", Report(**self._identity(), **dict(standing)), Accepted)
+        except _Away as error:
+            if _code(error) != FORGOTTEN:  # `watch` tells it
+                self._lost(str(error))
+            return False
+        except ConfigError as error:
+            self._do_without(error)
+            return False
+        return True
+
+    async def reassign(self, joiner: int, attempt: int, reason: str) -> View:
+        """Ask for another donor, as either the joiner or its donor; return the newest view.
+
+        Raises `RunFailed` if the coordinator cannot be reached; the joiner has then given up too.
+        """
+        request = ReassignRequest(**self._identity(), joiner=joiner, attempt=attempt, reason=reason)
+        return await self._persist("Reassign", request, View, idle=True)
+
+    async def leave(
+        self,
+        cause: LeaveCause,
+        reason: str,
+        *,
+        left_out: tuple[int, ...] = (),
+        failure: str = "",
+        mixing: Mixing | None = None,
+        timeout_s: float = 2.0,
+    ) -> bool:
+        """Tell the coordinator that this process leaves; return whether it has heard it.
+
+        Raises `OutOfSync` if this process was given up before; `TooLate` if it has finished, and
+        the others have gone on without it.
+        """
+        request = LeaveRequest(
+            **self._identity(),
+            cause=cause,
+            reason=reason,
+            left_out=left_out,
+            failure=failure,
+            mixing=mixing or Mixing(),
+        )
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._persist("Leave", request, Accepted)
+                return True
+        except TimeoutError:
+            return False
+        except ConfigError as error:
+            self._do_without(error)
+            return False
+        finally:
+            # If the coordinator loses its store now, the others tell it that this process takes
+            # part. It would refuse to let it join again while a connection confirms that.
+            if cause == "out_of_sync":
+                self._follows.clear()
+
+    async def dismiss(self, worker: int | None) -> int:
+        """Let a worker end in order, or all if None; return the first round without them.
+
+        Raises as `join` does.
+        """
+        request = DismissRequest(worker=worker)
+        return (await self._persist("Dismiss", request, Dismissed, idle=True)).round
+
+    async def status(self) -> Status:
+        """Return the status of the run. Raises as `join` does."""
+        return await self._persist("Status", StatusRequest(), Status, idle=True)
+
+    def check_reach(self) -> None:
+        """Raise an error if a process that needs the coordinator should not wait for it any longer.
+
+        Raises `OtherRun` if it holds another run, which this process can join instead, and
+        `RunFailed` if it could not be reached for `AWAY_PATIENCE_S`.
+        """
+        if self._other_run:
+            raise OtherRun(self._other_run)
+        since_s = self._away_since_s
+        if since_s is not None and asyncio.get_running_loop().time() - since_s >= AWAY_PATIENCE_S:
+            raise RunFailed(
+                f"the coordinator at {self.address} has been out of reach for "
+                f"{AWAY_PATIENCE_S:g} s; if the run has ended there is nothing left to do here "
+                f"(the model is in its workers' folders), otherwise check "
+                f"the address, start the coordinator again with the same --store, and then this "
+                f"process"
+            )
+
+    # ----------------------------------------------------------------------------------- machinery
+
+    def _identity(self) -> dict[str, Any]:
+        if self.me is None:
+            raise ConfigError("join before anything else")
+        return {
+            "worker": self.me.worker,
+            "run_id": self.me.view.run_id,
+            "incarnation": self.me.incarnation,
+        }
+
+    async def _persist(
+        self,
+        method: str,
+        request: Message,
+        kind: type[M],
+        patience_s: float | None = None,
+        *,
+        idle: bool = False,
+    ) -> M:
+        """Call until there is an answer.
+
+        Args:
+            patience_s: how long to retry a temporary refusal; None: for ever.
+            idle: the caller can do nothing else meanwhile; raise as `check_reach` does.
+        """
+        failures, loop = 0, asyncio.get_running_loop()
+        refused_since_s: float | None = None
+        while True:
+            try:
+                return await self._call(method, request, kind)
+            except _Away as away:
+                # A coordinator ends soon after its run, so its verdict is asked for often.
+                failures = 2 if _code(away) == UNDECIDED else failures + 1
+                if away.refusal is None or _code(away) in ("run", FORGOTTEN):
+                    refused_since_s = None
+                    self._lost(str(away))
+                    if idle:
+                        self.check_reach()
+                else:
+                    self._back()
+                    if refused_since_s is None:
+                        refused_since_s = loop.time()
+                        until = "" if patience_s is None else f" for up to {patience_s:g} s"
+                        _log.warning("%s; asking again%s", away.refusal.message, until)
+                    if patience_s is not None and loop.time() - refused_since_s >= patience_s:
+                        raise JoinRefused(away.refusal.code, away.refusal.message) from None
+                await self._pause(None, failures)
+
+    async def _call(self, method: str, request: Message, kind: type[M]) -> M:
+        """Make one call. Raises `_Away` if it may succeed later."""
+        self.calls[method] += 1
+        call: Any = self._channel.unary_unary(f"/{SERVICE}/{method}")
+        try:
+            with cancellable():
+                data = await call(encode(request), timeout=self._call_timeout_s)
+        except grpc.aio.AioRpcError as error:
+            raise _Away(await self._away(error)) from None
+        answer = self._read(data, kind)
+        self._back()
+        return answer
+
+    def _read(self, data: bytes, kind: type[M]) -> M:
+        try:
+            answer = decode(data, kind)
+        except MalformedMessage as error:
+            raise JoinRefused(error.code, f"{self.address}: {error}") from None
+        if not isinstance(answer, Refusal):
+            return answer
+        if answer.code == "expelled":  # from the run that it holds
+            self._back()
+            raise OutOfSync(answer.message)
+        if answer.code == SUPERSEDED:
+            raise TooLate(answer.message)
+        if answer.permanent:
+            raise JoinRefused(answer.code, answer.message)
+        if answer.code == "run":
+            self._note_other_run(answer.message)
+        raise _Away(answer.message, answer)
+
+    async def _away(self, error: grpc.aio.AioRpcError | _Away) -> str:
+        """Return the text of a temporary failure. Raises `ConfigError` for a permanent one."""
+        if isinstance(error, _Away):
+            return str(error)
+        cause = (error.details() or "").rpartition("last error: ")[2]  # without gRPC's preamble
+        text = f"{error.code().name.lower()}: {cause}"
+        if error.code() not in _TEMPORARY:
+            raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")
+        if self.connected or error.code() is not grpc.StatusCode.UNAVAILABLE:
+            return text
+        fault = await tls_fault(self.address, self._credentials, self._call_timeout_s)
+        if fault is not None:
+            raise ConfigError(fault)
+        return text
+
+    async def _pause(self, lost: str | None, failures: int) -> None:
+        if lost is not None:
+            self._lost(lost)
+        pause_s = _PAUSES_S[min(failures, len(_PAUSES_S)) - 1]
+        await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
+
+    def _lost(self, why: str) -> None:
+        if self.connected:
+            _log.warning("the coordinator at %s is out of reach (%s)", self.address, why)
+        elif self._away_since_s is None:
+            what = "no coordinator answers at %s (%s); it is waited for, up to %g s"
+            _log.warning(what, self.address, why, self._gives_up_s or AWAY_PATIENCE_S)
+        self.connected = False
+        if self._away_since_s is None:
+            self._away_since_s = asyncio.get_running_loop().time()
+
+    def _note_other_run(self, message: str) -> None:
+        """Note that the coordinator does not hold this process's run, and log that once."""
+        if not self._other_run:
+            what = "%s (%s); this process trains on without it if it can, and keeps asking"
+            _log.warning(what, message, self.address)
+        self._other_run, self.connected = message, False
+        if self._away_since_s is None:
+            self._away_since_s = asyncio.get_running_loop().time()
+
+    def _back(self) -> None:
+        if self._away_since_s is not None:
+            _log.warning("connected with the coordinator at %s", self.address)
+        self.connected, self._other_run = True, ""
+        self._away_since_s = None
+
+
+def _code(away: _Away) -> str:
+    """Return the code of the refusal behind it; empty if there is none."""
+    return "" if away.refusal is None else away.refusal.code

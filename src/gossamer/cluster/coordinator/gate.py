@@ -1,0 +1,74 @@
+"""The coordinator's knowledge of certificates: which are revoked, and when the others expire."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from gossamer.cluster.net.certs import Credentials, Identity
+from gossamer.cluster.net.expiry import ExpiryNotes, expired
+from gossamer.cluster.net.revocations import REVOKED, newer_editions, read_editions, why_revoked
+from gossamer.members.plan import EventRefused
+
+
+class Gate:
+    """Decides which certificates of the run's authority are still accepted.
+
+    Args:
+        credentials: the coordinator's; with None nothing is ever revoked or expires.
+        saved: what `dump` gave. That of another authority says nothing about these certificates.
+
+    Attributes:
+        editions: the valid edition of each name that was revoked.
+    """
+
+    def __init__(self, credentials: Credentials | None, saved: Mapping[str, Any] | None) -> None:
+        self._credentials = credentials
+        self._authority = "" if credentials is None else credentials.authority
+        self._saved = dict(saved or {})
+        self.editions: dict[str, int] = dict(self._saved.get(self._authority, {}))
+        self._own_ends = {} if credentials is None else credentials.ends
+        self._ends: dict[str, datetime] = {}  # of the certificates that processes have shown
+        self._notes = ExpiryNotes()
+
+    def dump(self) -> dict[str, Any]:
+        """Return what has to be stored, as JSON: the editions by authority."""
+        return {**self._saved, self._authority: self.editions} if self.editions else self._saved
+
+    def listed(self) -> dict[str, int]:
+        """Return the editions that the folder of certificates lists now. Raises `ConfigError`."""
+        if self._credentials is None or self._credentials.folder is None:
+            return {}
+        return read_editions(self._credentials.folder, self._authority)
+
+    def revoke(self, editions: Mapping[str, int]) -> list[str]:
+        """Refuse certificates before these editions; return the names for which that is new."""
+        newer = newer_editions(editions, self.editions)
+        self.editions.update(newer)
+        for name in newer:
+            self._ends.pop(name, None)
+        return sorted(newer)
+
+    def check(self, identity: Identity) -> None:
+        """Raise `EventRefused` for a revoked certificate."""
+        if identity.edition < self.editions.get(identity.name, 0):
+            raise EventRefused(REVOKED, why_revoked(identity.name), permanent=True)
+
+    def note(self, identity: Identity) -> None:
+        """Note the certificate of a process that takes part."""
+        self._ends[identity.name] = identity.end
+
+    def check_dates(self, identity: Identity) -> None:
+        """Raise `EventRefused` for a process that is still connected, but can reach no other."""
+        if cause := expired({identity.name: identity.end}):
+            raise EventRefused("expired", cause, permanent=True)
+
+    def expiry_of(self, name: str) -> str | None:
+        """Return the expiry that keeps a process from connecting; None if there is none."""
+        own = {name: self._ends[name]} if name in self._ends else {}
+        return expired({**self._own_ends, **own})
+
+    def warnings(self) -> list[str]:
+        """Return the warnings of expiry that are due."""
+        return self._notes.due({**self._own_ends, **self._ends})

@@ -1,0 +1,142 @@
+"""Reserves places for processes that have yet to join."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.net.addresses import dial, join_address, split_address
+from gossamer.errors import ConfigError
+from gossamer.members.messages import Reserved, ReserveRequest
+from gossamer.members.places import free_place
+from gossamer.members.plan import EventRefused, Plan
+from gossamer.members.seats import Seat
+
+RESERVED_S = 3600.0  # long enough to prepare data
+PORT_PATIENCE_S = 15.0  # data loaders end, and leave the port, 5 s after their process was killed
+_log = logging.getLogger(__name__)
+
+
+class Reservation(NamedTuple):
+    """A place that is reserved for the process that listens at `address`."""
+
+    address: str
+    until_s: float
+
+
+class Reservations:
+    """The reserved places; the run does not wait for their processes.
+
+    A reservation holds while something listens at the address that the process gave, and for
+    `RESERVED_S` at most. This is checked when another process needs the place.
+
+    Args:
+        seats: returns the present places of the run.
+        now: returns the time in seconds.
+    """
+
+    def __init__(
+        self, plan: Plan, seats: Callable[[], Sequence[Seat]], now: Callable[[], float]
+    ) -> None:
+        self._plan, self._seats, self._now = plan, seats, now
+        self._held: dict[int, Reservation] = {}
+
+    async def reserve(self, request: ReserveRequest) -> Reserved:
+        """Reserve a worker's place for a process, and return it.
+
+        Asking again from the same address gives the same place. Raises `EventRefused` if all are
+        taken or reserved.
+        """
+        worker = self._free(request)
+        if worker is None:
+            await self._forget_the_dead()
+            worker = self._free(request)
+        if worker is None:
+            raise EventRefused("reserved", self._why_none(request.worker), permanent=False)
+        self._held[worker] = Reservation(request.address, self._now() + RESERVED_S)
+        plan = self._plan
+        return Reserved(worker=worker, num_workers=plan.num_workers, num_rounds=plan.num_rounds)
+
+    def end(self, worker: int) -> None:
+        """Remove the reservation of a place."""
+        self._held.pop(worker, None)
+
+    def _free(self, request: ReserveRequest) -> int | None:
+        held = {worker for worker, kept in self._held.items() if kept.address != request.address}
+        if request.worker is not None:  # whether it is taken is checked when the process joins
+            return None if request.worker in held else request.worker
+        mine = [worker for worker in self._held if worker not in held]
+        return mine[0] if mine else free_place(self._seats(), "worker", self._plan, held=held)
+
+    async def _forget_the_dead(self) -> None:
+        held = dict(self._held)
+        patience_s = self._plan.keepalive_s
+        answers = await asyncio.gather(*(dial(kept.address, patience_s) for kept in held.values()))
+        for (worker, kept), answer in zip(held.items(), answers, strict=True):
+            is_over = answer == "refused" or self._now() >= kept.until_s
+            if is_over and self._held.get(worker) == kept:
+                self.end(worker)
+
+    def _why_none(self, wanted: int | None) -> str:
+        taken = [] if wanted is not None else [f"all {self._plan.num_workers} places are taken"]
+        kept = [
+            f"worker {worker} is kept for the process at {held.address}, which has asked for its "
+            f"place (`run.worker`) and not entered its `with` yet, for up to "
+            f"{max(0.0, held.until_s - self._now()):.0f} s more"
+            for worker, held in sorted(self._held.items())
+            if wanted in (None, worker)
+        ]
+        return "; ".join([*taken, *kept])
+
+
+async def keep_place(
+    client: Client, *, listen: str, advertise: str | None = None, worker: int | None = None
+) -> tuple[Reserved, socket.socket]:
+    """Reserve a place for this process; the reservation holds while the returned socket listens.
+
+    Args:
+        listen: HOST:PORT of this machine; port 0 takes a free one.
+        advertise: the address that others reach it at, if that differs.
+        worker: the place wanted; None: a free one.
+
+    Raises `ConfigError` where nothing can listen there, and as `Client.reserve` does.
+    """
+    holder = await _listening(listen)
+    address = advertise or join_address(split_address(listen)[0], holder.getsockname()[1])
+    try:
+        return await client.reserve(address=address, worker=worker), holder
+    except BaseException:
+        holder.close()
+        raise
+
+
+async def _listening(listen: str) -> socket.socket:
+    """Return a socket that listens there; wait a while for the port of a killed process."""
+    host, port = split_address(listen)
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    loop = asyncio.get_running_loop()
+    began_s, is_told = loop.time(), False
+    while True:
+        try:
+            return socket.create_server((host, port), family=family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or loop.time() >= began_s + PORT_PATIENCE_S:
+                raise ConfigError(f"cannot listen at {listen}: {error}") from None
+        if not is_told:
+            is_told = True
+            _log.warning("%s is in use; waiting for it, up to %g s", listen, PORT_PATIENCE_S)
+        await asyncio.sleep(0.2)
+
+
+def free_port(holder: socket.socket, listen: str) -> None:
+    """Close the socket of a reservation if its process is to listen at the same port now."""
+    if split_address(listen)[1]:
+        with suppress(OSError):  # some systems shut down connections only
+            holder.shutdown(socket.SHUT_RDWR)  # forked processes, as data loaders are, have it too
+        holder.close()

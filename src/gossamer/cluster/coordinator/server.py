@@ -1,0 +1,573 @@
+"""The coordinator: a small process that decides which workers take part. No training data pass it.
+
+It stores each decision before it tells anybody. So it can be killed, and started again at the same
+address; workers continue training meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import uuid
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
+
+import grpc
+import grpc.aio
+
+from gossamer.cluster.coordinator.admission import (
+    certified_place,
+    check_address,
+    check_configuration,
+    read,
+    refusal,
+)
+from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
+from gossamer.cluster.coordinator.clock import Clock
+from gossamer.cluster.coordinator.gate import Gate
+from gossamer.cluster.coordinator.reservations import Reservations
+from gossamer.cluster.coordinator.store import Store, address_file
+from gossamer.cluster.net.addresses import dial, split_address
+from gossamer.cluster.net.certs import (
+    COORDINATOR,
+    Credentials,
+    place_name,
+    place_of,
+    protected_address,
+)
+from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
+from gossamer.cluster.net.revocations import REVOKED, newer_editions
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.members import saved as stored
+from gossamer.members.dismissal import dismiss
+from gossamer.members.membership import Membership
+from gossamer.members.messages import (
+    MAX_MESSAGE_BYTES,
+    Accepted,
+    Dismissed,
+    DismissRequest,
+    Event,
+    JoinReply,
+    JoinRequest,
+    LeaveRequest,
+    Message,
+    ReassignRequest,
+    Report,
+    Reserved,
+    ReserveRequest,
+    RestoreRequest,
+    Status,
+    StatusRequest,
+    View,
+    WatchRequest,
+    encode,
+)
+from gossamer.members.overview import Notes, note_of, status_of, view_of
+from gossamer.members.plan import EventRefused, Ping
+
+KEPT_EVENTS = 10  # in the status
+REVISIONS_A_LIFE = 1 << 20  # more than a coordinator gives between two starts
+CERTIFICATES_EVERY_S = 1.0  # between two looks at revocations and at dates of expiry
+_log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+Listener = Callable[[str, dict[str, Any]], None]
+
+
+class Coordinator:
+    """One run's coordinator. `start` it, then `close` it.
+
+    Args:
+        settings: see there.
+        credentials: the coordinator's certificate; None only where it listens on this machine.
+        clock: replaced in tests.
+        listener: called with each event, as (kind, fields).
+
+    Raises `ConfigError`, or `CheckpointError` if the store is damaged.
+    """
+
+    def __init__(
+        self,
+        settings: CoordinatorSettings,
+        *,
+        credentials: Credentials | None = None,
+        clock: Clock | None = None,
+        listener: Listener | None = None,
+    ) -> None:
+        self.settings, self._credentials = settings, credentials
+        self._plan, self._clock = settings.plan(), clock or Clock()
+        self._host, _ = protected_address(settings.listen, credentials)
+        self._listener = listener
+        self._store = Store(settings.store)
+        self._takes_over = False  # another run that workers have, unless this one has begun
+        try:
+            saved = self._store.load()
+            self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
+            self._listed_at_start = self._gate.listed()
+            self.membership = self._resume(saved)
+        except (ConfigError, CheckpointError):
+            self._store.close()
+            raise
+        self._lives: set[int] = set()  # whose revisions were given by this process
+        self._begin_revisions(self.membership.revision, known=self.membership.revision - 1)
+        self._stored: tuple[int, int, bool] | None = None  # revision, newest round, history
+        self._view, self._note = b"", ""
+        self._newest_events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=KEPT_EVENTS)
+        self._reservations = Reservations(
+            self._plan, lambda: self.membership.seats, self._clock.now
+        )
+        self._notes = Notes(self._plan.deadline_s)
+        self._watchers: dict[int, asyncio.Event] = {}  # by worker: set when it has to be told
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._server: grpc.aio.Server | None = None
+        self._closing = False
+        self.ended = asyncio.Event()  # the run is over, or stopped in order
+        self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot go on
+
+    def _resume(self, saved: dict[str, Any] | None) -> Membership:
+        """Return the stored run, or a new one."""
+        now = self._clock.now()
+        if self.settings.begin_again:
+            saved = None
+        else:
+            self._takes_over = saved is None or saved.get("takes_over", True)
+        if saved is None:
+            if self.settings.run_id is not None:
+                return self._without_store(self.settings.run_id, history=True)
+            return Membership(self._plan, uuid.uuid4().hex, now_s=now)
+        if self.settings.change(saved):
+            return self._without_store(saved["membership"]["run_id"], history=True)
+        membership = stored.load(self._plan, saved["membership"], now_s=now)
+        if self.settings.run_id not in (None, membership.run_id):
+            raise ConfigError(
+                f"{self.settings.store} holds run {membership.run_id}, not {self.settings.run_id}"
+            )
+        return membership
+
+    def _without_store(self, run_id: str, *, history: bool = False) -> Membership:
+        """Return a run that goes on from its workers' checkpoints."""
+        now, base = self._clock.now(), random.getrandbits(32)
+        return Membership(self._plan, run_id, history=history, base=base, now_s=now)
+
+    def _begin_revisions(self, newest: int, *, known: int) -> None:
+        """Start a range of revisions that no earlier coordinator of the run can have used.
+
+        Args:
+            newest: the newest revision that may have been used.
+            known: the newest whose decisions are known here.
+        """
+        life = newest // REVISIONS_A_LIFE + 1
+        self._known, self.membership.revision = known, life * REVISIONS_A_LIFE
+        self._lives.add(life)
+
+    def _is_free_for(self, run_id: str | None) -> bool:
+        """Return whether it can take over that run, as its present one has not begun."""
+        is_other = run_id not in (None, self.membership.run_id)
+        return is_other and self._takes_over and not self.membership.has_begun
+
+    def _lacks(self, run_id: str, revision: int, *, trains: bool) -> bool:
+        """Return whether a worker with a view of this revision knows more of the run than is here.
+
+        This only counts until something is decided here: if the run has not begun, or while workers
+        of the stored run have yet to be heard from.
+        """
+        membership = self.membership
+        if run_id != membership.run_id:
+            return self._is_free_for(run_id)
+        if trains and membership.is_untouched:  # others have come with its checkpoints first
+            return True
+        is_own = revision // REVISIONS_A_LIFE in self._lives and revision <= membership.revision
+        return revision > self._known and not is_own and any(s.settling for s in membership.seats)
+
+    def _ask_what_is_lost(self, run_id: str, revision: int = 0, *, trains: bool = True) -> None:
+        """Refuse a worker that can restore the run, and ask for its view."""
+        if self._lacks(run_id, revision, trains=trains):
+            raise EventRefused(FORGOTTEN, "the coordinator asks what run this is", permanent=False)
+
+    # --------------------------------------------------------------------------------------- life
+
+    async def start(self) -> str:
+        """Listen, and return the address. Raises `ConfigError` if that is impossible."""
+        most = connections_of(self._plan.num_places)
+        server, address = new_server(
+            self._handlers(), self.settings.listen, self._credentials, self._plan.keepalive_s,
+            largest_bytes=MAX_MESSAGE_BYTES, connections=most, streams=64, calls=2 * most,
+        )  # fmt: skip
+        self._revoke(self._listed_at_start)
+        self._commit()
+        self.failed = asyncio.get_running_loop().create_future()
+        await server.start()
+        self._server = server
+        self._start_task(self._tick())
+        if self._credentials is not None:
+            self._start_task(self._watch_certificates())
+        address_file(self.settings.store).write_text(address, encoding="utf-8")
+        return address
+
+    async def close(self, grace_s: float = 1.0) -> None:
+        """Close all connections; the store keeps the run."""
+        self._closing = True
+        for watcher in self._watchers.values():
+            watcher.set()
+        if self._server is not None:
+            address_file(self.settings.store).unlink(missing_ok=True)
+            await self._server.stop(grace_s)
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._store.close()
+
+    def status(self) -> Status:
+        """Return the status of the run."""
+        now = self._clock.now()
+        events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
+        return status_of(self.membership, now, events)
+
+    async def _tick(self) -> None:
+        """End leases that run out."""
+        every_s = min(0.25, self._plan.deadline_s / 8)
+        while True:
+            await self._clock.sleep(every_s)
+            self.membership.tick(self._clock.now())
+            self._commit()
+            if note := self._notes.due(self._note, self._clock.now()):
+                self._tell("waiting", {"message": note})
+
+    def _start_task(self, work: Any) -> None:
+        task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._finish_task)
+
+    def _finish_task(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            self._fail(task.exception())
+
+    def _fail(self, error: BaseException | None) -> None:
+        if error is not None and self.failed is not None and not self.failed.done():
+            self.failed.set_exception(error)
+
+    def _commit(self) -> None:
+        """Store what has changed, tell all workers, and dial those whose connection is lost."""
+        membership = self.membership
+        newest = (membership.revision, membership.log.newest_started, membership.history)
+        lazy = self._stored is not None and newest[0] == self._stored[0]
+        if newest != self._stored:
+            events = [self._with_expiry(*event) for event in membership.take_events()]
+            document = {
+                "identity": self.settings.identity(),
+                "membership": stored.dump(membership),
+                "takes_over": self._takes_over,
+                "revoked": self._gate.dump(),
+            }
+            try:
+                self._store.save(membership.revision, document, events, lazy=lazy)
+            except CheckpointError as error:
+                self._fail(error)
+                raise
+            self._stored = newest
+            for kind, fields in events:
+                self._tell(kind, fields)
+        note = note_of(membership)
+        if not lazy or note != self._note:
+            self._view, self._note = encode(self._new_view()), note
+            for watcher in self._watchers.values():
+                watcher.set()
+        stopped = membership.is_stopping and not any(seat.alive for seat in membership.seats)
+        # Workers that come back after the last round may still have to average their models.
+        runs = any(seat.role == "worker" and seat.phase == "running" for seat in membership.seats)
+        if (membership.phase == "ended" and not runs) or stopped:
+            self.ended.set()
+        for ping in membership.take_pings():
+            self._start_task(self._ping(ping))
+
+    def _new_view(self) -> View:
+        editions = tuple(sorted(self._gate.editions.items()))
+        return view_of(self.membership).model_copy(update={"editions": editions})
+
+    def _tell(self, kind: str, fields: dict[str, Any]) -> None:
+        """Report an event."""
+        if fields.get("start") != "wait":  # which says only that nothing is decided yet
+            self._newest_events.append((self._clock.now(), kind, fields))
+        _log.info("%s %s", kind, fields)
+        if self._listener is not None:
+            self._listener(kind, fields)
+
+    async def _ping(self, ping: Ping) -> None:
+        answer = await dial(ping.address, self._plan.keepalive_s)
+        self.membership.pinged(ping.worker, ping.incarnation, answer, self._clock.now())
+        self._commit()
+
+    # ------------------------------------------------------------------------------- certificates
+
+    async def _watch_certificates(self) -> None:
+        """Apply the revocations in the folder of certificates, and warn of expiry, for ever."""
+        trouble = ""
+        while True:
+            try:
+                self._revoke(await asyncio.to_thread(self._gate.listed))
+                trouble = ""
+            except ConfigError as error:  # perhaps only while it is being copied
+                if str(error) != trouble:
+                    self._tell("warning", {"message": f"{error}; earlier revocations still hold"})
+                trouble = str(error)
+            for message in self._gate.warnings():
+                self._tell("warning", {"message": message})
+            await asyncio.sleep(CERTIFICATES_EVERY_S)
+
+    def _revoke(self, editions: Mapping[str, int]) -> None:
+        """Shut out the certificates before these editions, unless that was done before."""
+        if names := self._gate.revoke(editions):
+            self._remove_holders(names)
+            self.membership.revision += 1  # all processes get the new list
+            self._commit()
+            for name in names:
+                text = f"the earlier certificates of {name} are revoked, and refused from now on"
+                self._tell("warning", {"message": text})
+
+    def _remove_holders(self, names: Iterable[str]) -> None:
+        """Give up the processes that have joined under these names before their revocation."""
+        for name in names:
+            place = place_of(name, self._plan.num_workers, self._plan.num_syncers)
+            if place is not None:
+                self._reservations.end(place)
+                reason = "its certificate was revoked"
+                self.membership.remove(place, REVOKED, reason, self._clock.now())
+
+    def _admit(self, context: Any, *, joins: bool = False) -> None:
+        """Raise `EventRefused` for a caller whose certificate is revoked, or too old to join."""
+        caller = caller_of(context)
+        if caller is None:
+            return
+        self._revoke({caller.name: caller.edition})  # a replacement proves the revocation
+        self._gate.check(caller)
+        if joins:
+            self._gate.check_dates(caller)
+
+    def _with_expiry(self, kind: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Return an event; for a loss by failed connections, with the expiry that explains it."""
+        if kind == "lost" and fields["cause"] in ("link", "silent", "hang", "out_of_sync"):
+            name = place_name(fields["worker"], self._plan.num_workers, self._plan.num_syncers)
+            if cause := self._gate.expiry_of(name):
+                return kind, {**fields, "reason": f"{fields['reason']}; {cause}"}
+        return kind, fields
+
+    # ----------------------------------------------------------------------------------- requests
+
+    def _handlers(self) -> grpc.GenericRpcHandler:
+        unary = {
+            "Reserve": (ReserveRequest, self._reserve),
+            "Join": (JoinRequest, self._join),
+            "Restore": (RestoreRequest, self._restore),
+            "Report": (Report, self._report),
+            "Reassign": (ReassignRequest, self._reassign),
+            "Leave": (LeaveRequest, self._leave),
+            "Dismiss": (DismissRequest, self._dismiss),
+            "Status": (StatusRequest, self._status),
+        }
+        handlers: dict[str, Any] = {
+            name: grpc.unary_unary_rpc_method_handler(self._answering(kind, handle))  # type: ignore[arg-type]
+            for name, (kind, handle) in unary.items()
+        }
+        handlers["Watch"] = grpc.unary_stream_rpc_method_handler(self._watch)
+        return grpc.method_handlers_generic_handler(SERVICE, handlers)
+
+    def _answering(self, kind: type[M], handle: Any) -> Any:
+        """Return the handler of one kind of request: bytes in, bytes out."""
+
+        async def answer(data: bytes, context: Any) -> bytes:
+            try:
+                self._admit(context)
+                reply = await handle(read(data, kind), context)
+                self._commit()
+            except EventRefused as error:
+                return encode(refusal(error, context))
+            except CheckpointError as error:
+                await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+            return encode(reply)
+
+        return answer
+
+    async def _reserve(self, request: ReserveRequest, context: Any) -> Reserved:
+        worker = self._certified(context, request.worker)
+        await check_address(request.address, self._host, self._plan.keepalive_s)
+        return await self._reservations.reserve(request.model_copy(update={"worker": worker}))
+
+    async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
+        worker = self._certified(context, request.worker)
+        check_configuration(self.settings.configuration, request)
+        seats = [seat for seat in self.membership.seats if seat.ever_attached]
+        known = {split_address(seat.address)[0] for seat in seats}
+        keepalive_s = self._plan.keepalive_s
+        warnings = await check_address(request.address, self._host, keepalive_s, known=known)
+        self._admit(context, joins=True)  # it may have been revoked meanwhile
+        request = request.model_copy(update={"worker": worker})
+        now, run_id = self._clock.now(), request.run_id
+        if run_id is not None and self._is_free_for(run_id):
+            self._take_over(self._without_store(run_id), known=0)
+            self._tell("restored", {"run_id": run_id, "worker": worker})
+            text = f"going on with run {run_id}, as this process has checkpoints of it"
+            warnings.append(f"{text}; for a new run name another folder")
+        seat = self.membership.join(request, now)
+        self._reservations.end(seat.worker)
+        self._commit()
+        return JoinReply(
+            worker=seat.worker,
+            incarnation=seat.incarnation,
+            deadline_s=self._plan.deadline_s,
+            report_every_s=self._plan.report_every_s,
+            warnings=tuple(warnings),
+            view=self._new_view(),
+        )
+
+    def _certified(self, context: Any, worker: int | None) -> int | None:
+        """Return the index that a peer may use: the one in its certificate, where it has one."""
+        if self._credentials is None:
+            return worker
+        place = certified_place(context, worker, self._plan)
+        if (caller := caller_of(context)) is not None:
+            self._gate.note(caller)
+        return place
+
+    async def _restore(self, request: RestoreRequest, context: Any) -> Accepted:
+        """Take over the run of a worker, if this coordinator has lost it."""
+        self._certified(context, request.worker)
+        check_configuration(self.settings.configuration, request)
+        view = request.view
+        if self._lacks(request.run_id, view.revision, trains=view.phase == "running"):
+            is_here = request.run_id == self.membership.run_id and self.membership.is_untouched
+            came = self.membership.seats if is_here else ()
+            rebuilt = stored.rebuild(self._plan, view, came=came, now_s=self._clock.now())
+            self._take_over(rebuilt, known=view.revision)
+            self._gate.revoke(dict(view.editions))
+            self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
+            self._tell("restored", {"run_id": request.run_id, "worker": request.worker})
+        return Accepted(revision=self.membership.revision)
+
+    def _take_over(self, membership: Membership, *, known: int) -> None:
+        """Replace the present run by one that was lost here, as it was at revision `known`."""
+        if membership.run_id != self.membership.run_id:
+            self._lives.clear()
+        former, self.membership = self.membership.revision, membership
+        self._begin_revisions(max(former, known), known=known)
+        while self._watchers:  # they attach again, to the run as it is now
+            self._watchers.popitem()[1].set()
+
+    async def _report(self, request: Report, context: Any) -> Accepted:
+        self._certified(context, request.worker)
+        if request.round_started >= 0:  # others join again
+            self._ask_what_is_lost(request.run_id)
+        self.membership.report(request, self._clock.now())
+        return Accepted(revision=self.membership.revision)
+
+    async def _reassign(self, request: ReassignRequest, context: Any) -> View:
+        self._certified(context, request.worker)
+        self.membership.reassign(request, self._clock.now())
+        self._commit()
+        return self._new_view()
+
+    async def _leave(self, request: LeaveRequest, context: Any) -> Accepted:
+        self._certified(context, request.worker)
+        if request.cause == "finished":
+            self._ask_what_is_lost(request.run_id)
+        self.membership.leave(request, self._clock.now())
+        return Accepted(revision=self.membership.revision)
+
+    async def _dismiss(self, request: DismissRequest, context: Any) -> Dismissed:
+        """Let a worker, or all, end in order.
+
+        With certificates this takes the coordinator's, or for one worker its own.
+        """
+        if self._credentials is not None and common_name_of(context) != COORDINATOR:
+            if request.worker is None:
+                text = "only the coordinator's certificate can stop a run"
+                raise EventRefused("identity", text, permanent=True)
+            self._certified(context, request.worker)
+        first = dismiss(self.membership, request.worker)
+        self._tell("leaving", {"worker": request.worker, "round": first})
+        return Dismissed(round=first)
+
+    async def _status(self, request: StatusRequest, context: Any) -> Status:
+        return self.status()
+
+    async def _watch(self, data: bytes, context: Any) -> None:
+        """Send each new view, for as long as the worker is there."""
+        try:
+            self._admit(context)
+            request = read(data, WatchRequest)
+            self._certified(context, request.worker)
+            trains = request.round_started >= 0
+            self._ask_what_is_lost(request.run_id, request.revision, trains=trains)
+            self.membership.attach(request, self._clock.now())
+            self._commit()
+        except EventRefused as error:
+            await context.write(encode(refusal(error, context)))
+            return
+        except CheckpointError as error:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+        if (former := self._watchers.get(request.worker)) is not None:
+            former.set()
+        news = self._watchers[request.worker] = asyncio.Event()
+        try:
+            while self._watchers.get(request.worker) is news and not self._closing:
+                news.clear()
+                self._admit(context)
+                self.membership.living(request)
+                await context.write(self._view)
+                await news.wait()
+        except EventRefused as error:
+            await context.write(encode(refusal(error, context)))
+        finally:
+            if self._watchers.get(request.worker) is news:
+                del self._watchers[request.worker]
+                if not self._closing:
+                    self.membership.detach(request.worker, request.incarnation, self._clock.now())
+                    with contextlib.suppress(CheckpointError):  # which ends this coordinator
+                        self._commit()
+
+
+async def serve(
+    settings: CoordinatorSettings,
+    *,
+    credentials: Credentials | None = None,
+    stop: asyncio.Event | None = None,
+    listener: Listener | None = None,
+    on_start: Callable[[str], None] | None = None,
+    linger_s: float = 2.0,
+) -> Status:
+    """Coordinate one run until it has ended, or `stop` is set.
+
+    Args:
+        settings, credentials, listener: see `Coordinator`.
+        stop: ends it early; the store keeps the run.
+        on_start: told the address that it listens at.
+        linger_s: how long it still answers after the run has ended.
+
+    Returns the last status. Raises `ConfigError` or `CheckpointError`.
+    """
+    coordinator = Coordinator(settings, credentials=credentials, listener=listener)
+    stop = stop or asyncio.Event()
+    try:
+        address = await coordinator.start()
+        if on_start is not None:
+            on_start(address)
+        waits = [asyncio.ensure_future(event.wait()) for event in (coordinator.ended, stop)]
+        assert coordinator.failed is not None
+        try:
+            await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
+            if coordinator.failed.done():
+                coordinator.failed.result()
+            if coordinator.ended.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(linger_s):
+                        await stop.wait()
+        finally:
+            for wait in waits:
+                wait.cancel()
+        return coordinator.status()
+    finally:
+        await coordinator.close()

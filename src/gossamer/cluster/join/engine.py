@@ -1,0 +1,431 @@
+"""Lets a worker process train by the user's own loop, model and optimizer."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.handoff import Asked, EndOfPart, Turns
+from gossamer.cluster.join.master_weights import OverwriteCheck
+from gossamer.cluster.join.optimizer import (
+    KeepsSchedule,
+    OwnMoments,
+    OwnOptimizer,
+    OwnSchedule,
+    StepCheck,
+)
+from gossamer.cluster.join.parameters import MasterWeights, OwnValues, unwrapped
+from gossamer.cluster.join.site import ALONE, Site, described, raisable
+from gossamer.comm.checks import is_finite
+from gossamer.comm.context import TrainReport
+from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.measure.probes import log_probabilities
+from gossamer.members.participant import Stopped
+from gossamer.training.replica import Replica
+
+T = TypeVar("T")
+Predict = Callable[[nn.Module], Tensor]
+Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
+Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
+
+RATES_APART = 2.0
+"""Learning rates that differ by a larger factor are taken for those of different schedules."""
+
+MANY_LOOKS = 1000  # at `Run.over` without a step between them: no batches come any more
+
+APART = 0.01
+"""Difference between the processes of a site that rounding does not explain.
+
+As a share of the change by their first steps.
+"""
+
+
+class OwnModel:
+    """The engine of a worker process whose training loop is the user's.
+
+    Two threads take turns. The network's thread asks for a number of inner steps (`train`) and
+    waits. The user's thread does them and calls `step` after each; after the last one `step` waits
+    until more are asked for. Only the user's thread uses the model: the other one asks it for
+    values.
+
+    Each process of a site has an `OwnModel`, whose user's thread does the same. Only the first
+    process has a network's thread, and tells the others what that asks for.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: OwnOptimizer | None = None,
+        predict: Predict | None = None,
+        *,
+        schedule: OwnSchedule | None = None,
+        master_weights: MasterWeights | None = None,
+        site: Site = ALONE,
+    ) -> None:
+        self.site, self._predict = site, predict
+        self.optimizer, self._schedule = optimizer, schedule
+        self.values = OwnValues(model, master_weights, site)
+        self._has_copies = master_weights is not None  # the optimizer may have only these
+        self.layout = self.values.layout
+        self._turns = Turns()
+        ask = self._turns.ask
+        self._moments = None if optimizer is None else OwnMoments(lambda: ask(Asked("moments")))
+        self.replica = Replica(
+            worker=0,
+            layout=self.layout,
+            parameters=self.values.flat,
+            buffers=self.values.floats,
+            counters=self.values.integers,
+            optimizer=self._moments,
+        )
+        self._own_schedule = self.replica.schedule  # any other has been taken over
+        self._first_schedule = {} if schedule is None else schedule.state()
+        self._scratch: Tensor | None = None
+        self._overwrites = OverwriteCheck()
+        self._first: Tensor | None = None  # sample before the first turn
+        self.outcome: EndOfPart | None = None
+        """How this worker's part has ended; set on all processes of a site at the same step."""
+        self.rounds_completed = 0
+        self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's first process
+        self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Counts copies from and to the model as progress; set on a site's first process."""
+        self._on_step: Callable[[], None] = lambda: None
+        self._left = 0  # steps that the user has yet to do in this turn
+        self._is_stopped = False  # no more steps are wanted in it
+        self._has_stepped = False
+        self._loss_sum: Tensor | float = 0.0
+        self._num_steps = self._num_samples = 0
+        self._is_overwritten = False
+        self._own_steps = 0  # `steps_completed` as the user's last step left it
+        self._steps: StepCheck | None = None  # inside the run's `with`
+        self._num_looks = 0  # at `is_over` since the last step
+
+    @classmethod
+    def of(
+        cls,
+        model: nn.Module,
+        optimizer: Optimizers,
+        scheduler: Schedulers,
+        *,
+        predict: Predict | None,
+        master_weights: MasterWeights | None,
+        site: Site,
+    ) -> OwnModel:
+        """Return the model as `gossamer.join` is given it. Raises `ConfigError` as that does."""
+        optimizers, schedulers = _each(optimizer), _each(scheduler)
+        state, schedule = None, None
+        if optimizers:
+            state = OwnOptimizer(*optimizers, model=unwrapped(model, site), site=site)
+        if schedulers:
+            if state is None:
+                raise ConfigError(
+                    "scheduler: it sets the rates of an optimizer; give `optimizer=` too"
+                )
+            schedule = OwnSchedule(schedulers, state)
+        return cls(
+            model, state, predict, schedule=schedule, master_weights=master_weights, site=site
+        )
+
+    # ------------------------------------------------------------------------ the network's thread
+
+    def new_replicas(self, num_workers: int) -> tuple[Tensor, list[Replica]]:
+        """Return the one replica that there is.
+
+        Where it has trained, the run begins again from its first round, and so do the step count,
+        the schedule and the optimizer. The weights stay: a copy of the first ones would take
+        as much memory again in every run, and training has only brought them forward.
+        """
+        replica = self.replica
+        if replica.steps_completed:
+            replica.steps_completed = replica.samples_completed = 0
+            replica.learning_rate, replica.schedule = 0.0, dict(self._first_schedule)
+            if self._moments is not None:
+                self._moments.load_state_tensors({})
+        return self.values.flat.unsqueeze(0), [replica]
+
+    def train(
+        self, replica: Replica, num_steps: int, on_step: Callable[[], None] | None = None
+    ) -> TrainReport:
+        """Let the user's loop do `num_steps` inner steps; `on_step` is called after each.
+
+        Raises `ConfigError` if the optimizer has overwritten the average of the workers.
+        """
+        asked = Asked("train", num_steps, on_step or (lambda: None))
+        loss, num_samples, is_overwritten = self._turns.ask(asked)
+        if is_overwritten:
+            raise ConfigError(
+                "the optimizer has overwritten the average of the workers: it keeps its own copy "
+                "of the weights (master weights), and writes that to the model. Pass "
+                "`master_weights=`, a function that returns these copies by parameter name, so "
+                "that they are updated too"
+            )
+        if not is_finite(self.values.flat):
+            raise NonFiniteError(
+                "a parameter",
+                worker=replica.worker,
+                step=replica.steps_completed,
+                learning_rate=replica.learning_rate,
+            )
+        return TrainReport(num_steps, loss, num_samples)
+
+    def scratch(self) -> Tensor:
+        """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
+        if self._scratch is None:
+            self._scratch = torch.empty_like(self.values.flat)
+        return self._scratch
+
+    def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Tensor:
+        """Log-probabilities by the user's `predict`, fp32 [positions, classes]."""
+        if self._predict is None:
+            raise ConfigError(
+                "this method compares predictions: give `predict=`, a function of the model that "
+                "returns its logits on a fixed batch, the same on all workers"
+            )
+        predictions: Tensor = self._turns.ask(Asked("predict"))
+        return predictions
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the model's state by name, with the parameters that the workers have agreed on."""
+        named: dict[str, Tensor] = self._turns.ask(Asked("state"))
+        return named
+
+    def end(self, outcome: EndOfPart) -> None:
+        """End the run, or this worker's part in it: `step` returns False from now on."""
+        self._turns.end(outcome)
+
+    # --------------------------------------------------------------------------- the user's thread
+
+    def begin(self) -> None:
+        """Take the model as it is now: its user may have loaded weights since `gm.join`."""
+        self.values.read()
+        self.replica.model = self.values.about()
+        self._steps = StepCheck()
+
+    def close(self) -> None:
+        """Stop watching the user's loop."""
+        if self._steps is not None:
+            self._steps.end()
+
+    def is_over(self) -> bool:
+        """Return whether the run is over; warn a loop that asks again and again without a step."""
+        self._num_looks += 1
+        if self.outcome is None and self._num_looks == MANY_LOOKS:
+            warnings.warn(
+                "this loop does no steps, and the other workers wait for it: its data loader gives "
+                "no batches. It may be a generator, which ends after one epoch, or have fewer "
+                "examples than a batch, with `drop_last`",
+                stacklevel=3,  # the caller of `Run.over`
+            )
+        return self.outcome is not None
+
+    def new_warnings(self) -> Iterator[str]:
+        """Yield warnings about the user's loop; call it once for each step, before `step`."""
+        if (warning := self.rate_warning()) is not None:
+            yield warning
+        if self._steps is not None and self._steps.called():
+            yield (
+                "`run.step` is called several times for each step of the optimizer, so that rounds "
+                "are shorter than planned: with gradient accumulation, call it after "
+                "`optimizer.step()` only"
+            )
+        if self._has_stepped or self.optimizer is None or self._has_copies:
+            return
+        if unknown := self.optimizer.unknown():
+            yield (
+                f"the optimizers that `gm.join` was given do not train {unknown[0]!r} and "
+                f"{len(unknown) - 1} other parameters, which the workers exchange in each round. "
+                f"If they are trained, pass all optimizers of this model; if not, freeze them "
+                f"(`requires_grad_(False)`) before `gm.join`"
+            )
+
+    def rate_warning(self) -> str | None:
+        """Return a warning if the copied state was trained with a very different learning rate.
+
+        Call it before `step`: it is about the first step after a state was copied from another
+        worker or a checkpoint.
+        """
+        replica = self.replica
+        if self.optimizer is None or replica.steps_completed == self._own_steps:
+            return None
+        mine, theirs = self.optimizer.learning_rate, replica.learning_rate
+        if theirs <= 0 or max(mine, theirs) <= RATES_APART * min(mine, theirs):
+            return None
+        return (
+            f"this worker trains with a learning rate of {mine:g}, and the state that it has "
+            f"copied was trained with {theirs:g} up to step {replica.steps_completed}: its "
+            f"schedule has probably started again. Pass `scheduler=` on all workers, and it is "
+            f"copied too"
+        )
+
+    def step(self, loss: Tensor | float, num_samples: int) -> bool:
+        """Count an inner step, and return whether the run continues; wait between rounds."""
+        self._num_looks = 0
+        if self.outcome is not None:  # a loop that goes on leaves the run's result as it is
+            self.values.give()
+            return False
+        if self._num_steps == 0:
+            raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
+        replica, self._has_stepped = self.replica, True
+        replica.steps_completed += 1
+        self._own_steps = replica.steps_completed
+        num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
+        replica.samples_completed += num_samples
+        if self.optimizer is not None:
+            replica.learning_rate = self.optimizer.learning_rate
+        if isinstance(loss, Tensor):
+            # Losses on a device are added there: reading one would wait for all of its work.
+            loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
+        self._loss_sum = self._loss_sum + loss
+        self._num_samples += num_samples
+        if self._overwrites.awaits_steps and self._overwrites.stepped(self.values.sample()):
+            self._is_overwritten = True
+        self._left -= 1
+        try:
+            self._on_step()
+        except Stopped:
+            self._is_stopped = True
+        if self._left > 0:
+            # All processes of a site have to do the same number of steps.
+            ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
+            if self.site.size > 1 or not ends:
+                return True
+        self._end_turn()
+        return self.wait()
+
+    def wait(self) -> bool:
+        """Wait until more steps are asked for. Returns False if the run is over."""
+        while True:
+            told = self.site.tell(self._next)
+            if told["what"] == "over":
+                self.outcome = EndOfPart(told["summary"], raisable(told["error"]))
+                if self.site.speaks:
+                    self.outcome = self._turns.outcome
+                self.rounds_completed = told["rounds_completed"]
+                self._give(told)
+                self.values.part_from_model()
+                return False
+            if told["what"] == "train":
+                self.rounds_completed = told["rounds_completed"]
+                with self.copying():
+                    self._begin_turn(told)
+                return True
+            if told["what"] == "moments":
+                assert self.optimizer is not None
+                with self.copying():
+                    moments = self.optimizer.state_tensors()
+                self._turns.answer(moments)
+            if told["what"] == "predict":
+                self._turns.answer(self._predictions())
+            if told["what"] == "state":
+                with self.copying():
+                    self.values.give()
+                    state = self.values.state_dict()
+                self._turns.answer(state)
+
+    def _next(self) -> dict[str, Any]:
+        """Return what to do next; called on the site's first process only."""
+        asked = self._turns.next(self.site.sign_every_s)
+        if asked is None:
+            return {"what": "wait"}
+        if isinstance(asked, Asked) and asked.what != "train":
+            return {"what": asked.what}
+        replica = self.replica
+        is_new = self._schedule is not None and replica.schedule is not self._own_schedule
+        told = {
+            "rounds_completed": self.count_rounds(),
+            "steps_completed": replica.steps_completed,
+            "schedule": replica.schedule if is_new else None,
+            "moments": None if self._moments is None else self._moments.forms(),
+        }
+        if isinstance(asked, EndOfPart):
+            error = None if asked.error is None else described(asked.error)
+            return {**told, "what": "over", "summary": asked.summary, "error": error}
+        self._on_step = asked.on_step
+        return {**told, "what": "train", "num_steps": asked.num_steps}
+
+    def _give(self, told: dict[str, Any]) -> None:
+        """Copy the state that the network's thread has left to model, optimizer and schedule."""
+        self.values.give()
+        self.replica.steps_completed = told["steps_completed"]
+        if self._moments is not None and told["moments"] is not None:
+            assert self.optimizer is not None
+            given = self._moments.taken()
+            self.optimizer.load_state_tensors(given, copy=False, forms=told["moments"])
+        if self._schedule is not None and told["schedule"] is not None:
+            self._schedule.load(told["schedule"])
+            self._own_schedule = self.replica.schedule
+
+    def _begin_turn(self, told: dict[str, Any]) -> None:
+        self._give(told)
+        if not self._overwrites.is_over:
+            self._overwrites.agreed(self.values.sample())
+        if not self._has_stepped and self.site.size > 1:
+            self._first = self.values.sample_of_copies()
+        self._left = self._num_steps = told["num_steps"]
+        self._is_stopped = self._is_overwritten = False
+        self._loss_sum, self._num_samples = 0.0, 0
+
+    def _end_turn(self) -> None:
+        """Return the changed state and the losses of the steps to the network's thread."""
+        if self._left > 0 and not self._is_overwritten:
+            self._turns.answer(Stopped())
+            return
+        # First, because the model's own process group may time out if one process is much later.
+        loss, num_samples, num_overwritten = self.site.sum(
+            [float(self._loss_sum), self._num_samples, self._is_overwritten]
+        )
+        if self._first is not None:
+            self._check_together(self._first)
+            self._first = None
+        if not self._overwrites.is_over:
+            self._overwrites.before(self.values.sample())
+        with self.copying():
+            self.values.take()
+        if self.optimizer is not None:
+            self.optimizer.check()
+        if self._schedule is not None:
+            self.replica.schedule = self._own_schedule = self._schedule.state()
+        mean = loss / self._num_steps / self.site.size
+        report = (mean, int(num_samples), num_overwritten > 0)
+        self._turns.answer(Stopped() if self._is_stopped else report)
+
+    def _check_together(self, first: Tensor) -> None:
+        """Raise `ConfigError` on all processes of a site if each has trained separately.
+
+        Args:
+            first: the sample before the steps.
+        """
+        now = self.values.sample_of_copies()
+        mean = now.new_tensor(self.site.sum(now.tolist())) / self.site.size
+        apart, change = (float(torch.linalg.vector_norm(now - other)) for other in (mean, first))
+        if self.site.sum([apart > APART * change])[0]:
+            raise ConfigError(
+                "the processes of this site train separately, because nothing averages their "
+                "gradients, and only the first one's result would be used. Use `fully_shard` or "
+                "DistributedDataParallel, or average the gradients before the optimizer's step"
+            )
+
+    def _predictions(self) -> Tensor:
+        assert self._predict is not None
+        with self.copying():
+            self.values.give()
+        model = self.values.model
+        modes = [(module, module.training) for module in model.modules()]
+        model.eval()
+        with torch.no_grad():
+            logits = self._predict(model)
+        for module, is_training in modes:  # frozen normalisation layers may stay in `eval`
+            module.training = is_training
+        return log_probabilities(logits).cpu()
+
+
+def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:
+    """Return an argument as a tuple: one item, several or none."""
+    if given is None:
+        return ()
+    return tuple(given) if isinstance(given, Sequence) else (given,)

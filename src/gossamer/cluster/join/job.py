@@ -1,0 +1,83 @@
+"""The description of a run for a worker whose training loop is the user's."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from gossamer.cluster.export import save_model
+from gossamer.cluster.job import own_configuration
+from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.join.parameters import plain_parts
+from gossamer.cluster.storage.results import write_final
+from gossamer.comm.donation import Moments
+from gossamer.methods.base import Method
+from gossamer.training.replica import Replica
+from gossamer.training.settings import Training
+
+SAVING_ERRORS = (
+    AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError, ValueError,
+)  # fmt: skip
+"""Errors of a model that cannot save itself, unlike those of a full disk."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class OwnWork:
+    """A run that is trained by the user's own loop; see `gossamer.cluster.job.Job`."""
+
+    method: Method
+    training: Training
+    seed: int
+    deadline_s: float
+    keepalive_s: float
+    checkpoint_every: int
+    moments: Moments
+    own: OwnModel
+
+    result, starts_differ = "model", True
+    step_time_s, tape = 0.0, True
+
+    @cached_property
+    def configuration(self) -> dict[str, Any]:
+        return own_configuration(
+            self.method,
+            self.training,
+            seed=self.seed,
+            deadline_s=self.deadline_s,
+            keepalive_s=self.keepalive_s,
+            moments=self.moments,
+        )
+
+    def build_engine(self) -> OwnModel:
+        """Return the user's model. Raises `ConfigError` if the method cannot train it."""
+        self.method.validate_for(self.own.layout, self.training.workers)
+        return self.own
+
+    def write_model(self, root: Path, replica: Replica) -> None:
+        """Write the user's model by name; see `save_model`.
+
+        If its own `save_pretrained` fails, the weights alone are written, with a warning.
+        """
+        if not self.method.workers_agree:  # no checkpoint has the final average
+            write_final(root, replica)
+        out, model, state = root / self.result, self.own.values.model, self.own.state_dict()
+        with plain_parts(model):
+            try:
+                save_model(out, model, state)
+            except SAVING_ERRORS as error:
+                bare = nn.Module()
+                bare._modules, bare._parameters = model._modules, model._parameters
+                save_model(out, bare, state)
+                _log.warning(
+                    "%s has the model's weights alone, because its own `save_pretrained` has "
+                    "failed. The model in your program has the same weights: correct it, and save "
+                    "it again. %s: %s",
+                    out, type(error).__name__, error,
+                )  # fmt: skip

@@ -1,0 +1,286 @@
+"""Copies the values of a user's own model from and to flat vectors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.site import ALONE, Site, is_same_memory, local_part, named_parameters
+from gossamer.comm.checks import checksum
+from gossamer.errors import ConfigError
+from gossamer.training.buffers import BufferLayout
+from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, plain_name
+
+MasterWeights = Callable[[], Mapping[str, Tensor]]
+
+SAMPLED = 256  # values of each parameter that the check for overwritten weights compares
+
+
+class Place(NamedTuple):
+    """A tensor of the model, and the place of this process's part of it in the flat vector."""
+
+    own: Tensor
+    part: slice  # of the tensor's elements
+    flat: Tensor
+
+
+class OwnValues:
+    """Copies a model's values from and to flat vectors, which hold this process's share of them.
+
+    Parameters on the CPU become views of the flat vector if they have its type and this process has
+    all of their elements. The parameter objects stay, so optimizers keep working. The user may move
+    or cast the model later, or replace its parameters: they are looked up each time.
+
+    Each process of a site has one, and calls the same methods in the same order.
+    """
+
+    def __init__(self, model: nn.Module, master_weights: MasterWeights | None, site: Site) -> None:
+        self.model = unwrapped(model, site)
+        self._master_weights, self._site = master_weights, site
+        self.layout = _common_layout(self.model, site)
+        self._buffers = BufferLayout.of(self.model)
+        self._share = site.share(self.layout.numel)
+        self.flat = torch.empty(
+            self._share.stop - self._share.start, dtype=self.layout.dtype, device="cpu"
+        )
+        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device="cpu")
+        self.integers = torch.empty(self._buffers.num_integers, dtype=torch.int64, device="cpu")
+        self.read()
+        for own, _, flat in self._parameters():
+            is_whole = flat.numel() == own.numel() and not hasattr(own, "to_local")
+            if is_whole and own.device.type == "cpu" and own.dtype is flat.dtype:
+                own.data = _apart(flat).view(own.shape)
+
+    def read(self) -> None:
+        """Copy the model's values to the flat vectors, as before the first step."""
+        for own, part, flat in self._parameters():
+            flat.copy_(self._site.read(own, part))
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, self.floats, self.integers)
+
+    def _place(self, own: Tensor, slot: Slot) -> Place:
+        first = self._share.start
+        start, stop = (min(max(edge, first), self._share.stop) for edge in (slot.offset, slot.end))
+        part = slice(start - slot.offset, stop - slot.offset) if start < stop else slice(0, 0)
+        return Place(own, part, self.flat[start - first : stop - first])
+
+    def _parameters(self) -> Iterator[Place]:
+        """Yield each parameter as the model has it now.
+
+        Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
+        """
+        named = named_parameters(self.model)
+        for slot in self.layout.slots:
+            own = named.get(slot.name)
+            for name in (slot.name, *slot.aliases):
+                _check_parameter(name, named.pop(name, None), slot, own)
+            assert own is not None
+            yield self._place(own, slot)
+        for name, parameter in named.items():
+            if parameter.requires_grad:
+                raise _changed(name, "was frozen and is trained now")
+
+    def _masters(self) -> Iterator[Place]:
+        """Yield each of the optimizer's own copies of parameters.
+
+        Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.
+        """
+        if self._master_weights is None:
+            return
+        slots = {slot.name: slot for slot in self.layout.slots}
+        for given, copy in self._master_weights().items():
+            name = plain_name(given)
+            is_known = name in slots and slots[name].numel == copy.numel()
+            if not is_known or not copy.is_floating_point():
+                raise ConfigError(
+                    f"master_weights: {given!r}, {copy.numel()} values of {copy.dtype}, is no "
+                    f"floating-point copy of a trained parameter; the names are those of "
+                    f"`model.named_parameters()`"
+                )
+            yield self._place(copy, slots[name])
+
+    def sample(self) -> Tensor:
+        """Return some values of this process's part of each parameter."""
+        return self._sample_of([own for own, _, _ in self._parameters()])
+
+    def sample_of_copies(self) -> Tensor:
+        """Return some values of the parameters that are not sharded over the site."""
+        owns = [own for own, _, _ in self._parameters()]
+        return self._sample_of([own for own in owns if not hasattr(own, "to_local")])
+
+    def _sample_of(self, parameters: Sequence[Tensor]) -> Tensor:
+        flat = [local_part(own).reshape(-1) for own in parameters]
+        few = [v[:: 1 + v.numel() // SAMPLED].cpu().to(self.flat.dtype) for v in flat]
+        return torch.cat([self.flat.new_empty(0), *few])
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the model's whole tensors by name; on a site's first process only."""
+        named: dict[str, Tensor] = {}
+        for name, own in self.model.state_dict().items():
+            if not isinstance(own, Tensor):  # a module may store other things there
+                continue
+            values = self._site.read(own, self._site.share(own.numel())).cpu()
+            if values.numel() == own.numel():
+                named[plain_name(name)] = values.view(own.shape)
+        return named
+
+    def about(self) -> dict[str, str]:
+        """Return what must be the same on all workers; see `Replica`.
+
+        Frozen values are compared in bf16, so that workers may hold them in different precisions.
+        """
+        about = {
+            f"trained parameter {number}": f"{slot.name!r} of shape {list(slot.shape)}"
+            for number, slot in enumerate(self.layout.slots)
+        }
+        for name, buffer in {**self._buffers.floats, **self._buffers.integers}.items():
+            about[f"buffer {plain_name(name)!r}"] = f"of shape {list(buffer.shape)}"
+        exchanged = set(self.layout.names)
+        for raw, frozen in self.model.named_parameters():
+            if (name := plain_name(raw)) not in exchanged:
+                values = self._site.read(frozen, self._site.share(frozen.numel()))
+                values = values.bfloat16() if values.is_floating_point() else values
+                about[f"frozen parameter {name!r}"] = f"of checksum {checksum(values):016x}"
+        return about
+
+    def give(self) -> None:
+        """Write the flat vectors to the model, rounded if its weights have fewer bits."""
+        for own, part, flat in (*self._parameters(), *self._masters()):
+            self._site.write(own, part, flat)
+        self._buffers = self._buffers.moved_with(self.model)
+        for vector in (self.floats, self.integers):
+            if vector.numel():
+                self._site.write(vector, self._site.share(vector.numel()), vector)
+        self._buffers.load(self.model, self.floats, self.integers)
+
+    def part_from_model(self) -> None:
+        """Keep the present values, whatever becomes of the model's; `give` writes them to it."""
+        first = self.flat.data_ptr()
+        owns = [local_part(own) for own, _, _ in self._parameters()]
+        here = [own for own in owns if own.device == self.flat.device]  # others share no memory
+        if any(first <= own.data_ptr() < first + self.flat.nbytes for own in here):
+            self.flat = self.flat.clone()
+
+    def take(self) -> None:
+        """Copy what training has changed since `give` to the flat vectors.
+
+        For weights with fewer bits than the flat vector, their change is added to it: it keeps the
+        digits that they cannot hold, so that small outer updates add up.
+        """
+        for own, part, flat in self._parameters():
+            now = self._site.read(own, part)
+            if is_same_memory(now, flat):
+                continue
+            if now.dtype.itemsize < flat.dtype.itemsize:
+                flat.add_(now.to(flat.device, flat.dtype).sub_(flat.to(now.dtype)))
+            else:
+                flat.copy_(now)
+        for copy, part, flat in self._masters():
+            flat.copy_(self._site.read(copy, part))
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, self.floats, self.integers)
+
+
+def _apart(flat: Tensor) -> Tensor:
+    """Return a tensor with the memory of `flat`, but a storage of its own.
+
+    Libraries that save models take tensors with the same storage for tied, and save only one.
+    """
+    return torch.from_numpy(flat.numpy())
+
+
+def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
+    """Return the layout of the model, which is the same on all processes of the site.
+
+    Raises `ConfigError` on all of them if it differs, or if the older FSDP hides the parameters.
+    """
+    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+        raise ConfigError(
+            "FullyShardedDataParallel hides the model's parameters in flat ones; use "
+            "`torch.distributed.fsdp.fully_shard` (FSDP2), which keeps them"
+        )
+    layout = ParameterLayout(tuple(
+        replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
+        for slot in ParameterLayout.of(model).slots
+    ))  # fmt: skip
+    mine = repr(layout.fingerprint())
+    theirs = site.tell(lambda: {"layout": mine})["layout"]
+    if site.sum([mine != theirs])[0]:
+        raise ConfigError(
+            "the processes of this site have different parameters; each builds the whole model, "
+            "which `fully_shard`, tensor parallelism or DistributedDataParallel may then spread "
+            "(pipeline parallelism does not fit)"
+        )
+    return layout
+
+
+def unwrapped(model: nn.Module, site: Site) -> nn.Module:
+    """Return the user's module, without the wrappers of `torch.compile`, DDP or Fabric.
+
+    Raises `ConfigError` if more processes train it than the site has.
+    """
+    while True:
+        held = {**model._modules, **vars(model)}  # some models look up other names in their parts
+        inner = next((held[n] for n in (*WRAPPED, "_original_module") if n in held), None)
+        if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+            inner = model.module
+        if isinstance(model, nn.parallel.DistributedDataParallel):
+            num_processes = model.process_group.size()
+            if num_processes > site.size:
+                raise ConfigError(
+                    f"{num_processes} processes train this model together, and are one worker: "
+                    f"give `gm.join(..., site=GROUP)` on each, with their process group"
+                )
+        if not isinstance(inner, nn.Module):
+            return model
+        model = inner
+
+
+@contextmanager
+def plain_parts(model: nn.Module) -> Iterator[None]:
+    """Remove the wrappers of a model's modules, so that it saves itself as if it had none."""
+    wrapped = [
+        (module._modules, name, part)
+        for module in model.modules()
+        for name, part in module._modules.items()
+        if part is not None and not part._modules.keys().isdisjoint(WRAPPED)
+    ]
+    for parts, name, part in wrapped:
+        parts[name] = unwrapped(part, ALONE)
+    try:
+        yield
+    finally:
+        for parts, name, part in wrapped:
+            parts[name] = part
+
+
+def _check_parameter(
+    name: str, parameter: nn.Parameter | None, slot: Slot, first: nn.Parameter | None
+) -> None:
+    """Raise `ConfigError` if a parameter does not fit its place in the flat vector any more.
+
+    Args:
+        name: one of the slot's names.
+        first: what the model has under the slot's first name.
+    """
+    if parameter is None or first is None:
+        raise _changed(name, "is gone")
+    if tuple(parameter.shape) != slot.shape:
+        raise _changed(name, f"had shape {list(slot.shape)} and now has {list(parameter.shape)}")
+    if parameter.is_meta:
+        raise ConfigError(f"{name!r} is on the meta device and has no values to train")
+    if parameter is not first and not is_same_memory(parameter, first.data):
+        raise _changed(name, f"was tied to {slot.name!r} and is a tensor of its own")
+
+
+def _changed(name: str, how: str) -> ConfigError:
+    return ConfigError(
+        f"the model has changed since `gm.join`: parameter {name!r} {how}. Later on, parameters "
+        f"may be moved, cast, replaced and frozen; change names, shapes and ties before joining. "
+        f"To train a parameter only later, freeze it after `gm.join`, not before"
+    )

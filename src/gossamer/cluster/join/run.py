@@ -1,0 +1,498 @@
+"""Joins a run from your own training program, with any model, optimizer and loop.
+
+with gm.join("10.0.0.1:7700", method=gm.DiLoCo(inner_steps=50), model=model,
+             optimizer=optimizer) as run:
+    while not run.over:
+        for batch in loader:
+            optimizer.zero_grad()
+            loss = loss_of(model, batch)
+            loss.backward()
+            optimizer.step()
+            if not run.step(loss):
+                break
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+
+import gossamer
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.reservations import free_port, keep_place
+from gossamer.cluster.environment import Placement
+from gossamer.cluster.join.engine import Optimizers, OwnModel, Predict, Schedulers
+from gossamer.cluster.join.events import ListenerThread
+from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.join.parameters import MasterWeights
+from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.signals import SavingSignals
+from gossamer.cluster.join.site import Site
+from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.net.certs import Credentials, own_credentials
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.base import Events, silent
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.settings import known_rate
+from gossamer.cluster.storage.remote import Home
+from gossamer.comm.donation import Moments
+from gossamer.errors import ConfigError
+from gossamer.members.messages import LONGEST_BUSY_S, Reserved, Status
+from gossamer.methods.base import Method
+from gossamer.training.settings import Training
+from gossamer.utils.units import parse_duration
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+
+@dataclass(frozen=True)
+class _Options:
+    """The arguments of `join`, checked."""
+
+    address: str
+    method: Method
+    seed: int
+    worker: int | None
+    listen: str
+    advertise: str | None
+    certificates: Path | None
+    folder: Path | str | None
+    rate: float | None
+    checkpoint_every: int
+    rejoin_moments: Moments
+    batch_sizes: tuple[int, ...] | None
+    events: ListenerThread
+
+
+def join(
+    address: str | None = None,
+    *,
+    method: Method,
+    model: nn.Module,
+    optimizer: Optimizers = None,
+    scheduler: Schedulers = None,
+    master_weights: MasterWeights | None = None,
+    predict: Predict | None = None,
+    site: ProcessGroup | None = None,
+    seed: int = 0,
+    worker: int | None = None,
+    listen: str | None = None,
+    advertise: str | None = None,
+    certificates: Path | str | None = None,
+    folder: Path | str | None = None,
+    rate: float | str | None = None,
+    checkpoint_every: int = 1,
+    rejoin_moments: Moments = "donor",
+    batch_sizes: Sequence[int] | None = None,
+    events: Events = silent,
+) -> Run:
+    """Join the run of the coordinator at `address` from your own training loop.
+
+    Start the coordinator with `gossamer coordinator --method NAME:... --workers N --rounds N`. All
+    workers must build the same model, with the same frozen weights; this is checked. The others
+    begin with the first worker's parameters. Use the returned `Run` in a `with` statement.
+
+    A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
+    state of another worker. Step the scheduler before `run.step`.
+
+    The others continue without a worker that does no step within the run's deadline. Announce other
+    work between two steps, and they wait for it:
+
+        with run.busy("evaluation", at_most="30min"):
+            evaluate(model)
+
+    Several processes that train one model together (`fully_shard`, DistributedDataParallel) are one
+    worker: each passes its process group as `site=`, and makes the same calls at the same steps.
+    Other sites may have another number of processes, or distribute the model in another way.
+
+    Args:
+        address: HOST:PORT of the coordinator. Leave it out in a program that `gossamer launch`
+            starts: the address comes from the environment, and so do `worker`, `listen`,
+            `certificates` and `folder` unless they are given.
+        method: the same as the coordinator's.
+        model: updated in place. Its trainable parameters become views of one flat vector if they
+            are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
+            may be moved or cast later, but names and shapes of its parameters must not change.
+        optimizer: one or several; a worker that joins later copies their state. It gets a warning
+            if its learning rate and its donor's differ by more than a factor of 2.
+        scheduler: one or several learning-rate schedulers, whose state is copied too.
+        master_weights: function that returns the optimizer's own copies of the parameters by name,
+            if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
+            if this is needed and missing.
+        predict: function that returns the model's logits on a fixed batch, for methods that compare
+            predictions.
+        site: process group that trains the model. Its first process communicates with the
+            coordinator and the other sites, writes to `folder` and calls `events`.
+        seed: the run's seed, the same as the coordinator's.
+        worker: index of this worker; None: the one in the certificate, or any free one.
+        listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback.
+        advertise: address at which the others reach this worker; default: the one listened on.
+        certificates: folder with this worker's certificate; None on loopback only.
+        folder: folder for checkpoints and results; None: none are written. With a URL, such as
+            "s3://bucket/run", files are written to runs/s3/bucket/run and copied to the URL, from
+            which a new machine continues. The trained model is in worker-NNN/model, in the form
+            that `from_pretrained` loads.
+        rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
+            sends no faster, and divides it evenly between its peers; None: no limit.
+        checkpoint_every: rounds between checkpoints; 0: none. SIGTERM saves the rounds between.
+        rejoin_moments: source of the optimizer state of a worker that joins or returns.
+        batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
+            give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
+        events: function that is called in another thread with events: rounds, joins and losses
+            of workers, and the end. Its errors are logged.
+
+    Raises `ConfigError` for a method that needs the gradient of each step or has a syncer, for an
+    invalid rate, and for a scheduler without its optimizer.
+    """
+    if method.moments_are_shared or method.makes_own_steps:
+        uses = "makes its own steps from" if method.makes_own_steps else "averages"
+        raise ConfigError(
+            f"{method.name} {uses} the gradients of each step, which stay in your training loop; "
+            f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
+        )
+    if gossamer._grpc_may_crash_forks:
+        warnings.warn(
+            "grpc was imported before gossamer, so processes that a data loader forks during the "
+            "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
+            stacklevel=2,
+        )
+    if method.num_syncers:
+        raise ConfigError(
+            f"{method.name} has a syncer, which has to build the model itself: run it from a "
+            f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
+        )
+    placed = Placement.of(os.environ) if address is None else Placement(address)
+    if placed.coordinator is None:
+        raise ConfigError(
+            "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
+        )
+    if site is None and worker is None:
+        placed.check_alone(os.environ)
+    if folder is not None:
+        Home.of(folder)  # refuses a URL that nothing can write to
+    options = _Options(
+        address=placed.coordinator,
+        method=method,
+        seed=seed,
+        worker=placed.worker if worker is None else worker,
+        listen=listen or join_address(placed.host or "127.0.0.1", 0),
+        advertise=advertise,
+        certificates=placed.certificates if certificates is None else Path(certificates),
+        folder=placed.folder if folder is None else folder,
+        rate=known_rate(rate),
+        checkpoint_every=checkpoint_every,
+        rejoin_moments=rejoin_moments,
+        batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
+        events=ListenerThread(events),
+    )
+    together = site_of(site)
+    own = partial(OwnModel.of, site=together, predict=predict, master_weights=master_weights)
+    run = Run(own, options, together)
+    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    if together.size > 1:  # now, as one of them may ask for its place while the others do not
+        _ = run.worker
+    return run
+
+
+def _allowance_s(at_most: float | str) -> float:
+    """Return the seconds that work between two steps may last. Raises `ConfigError`."""
+    try:
+        seconds = parse_duration(at_most)
+    except ValueError as error:
+        raise ConfigError(f"at_most: {error}") from None
+    if not 0 < seconds <= LONGEST_BUSY_S:
+        raise ConfigError(
+            f"at_most: must be more than 0 and at most {LONGEST_BUSY_S:g} s (a day); got "
+            f"{at_most!r}"
+        )
+    return seconds
+
+
+class Run:
+    """A worker's connection to a run, returned by `join`. Use it as a context manager.
+
+    Entering the `with` waits until the run begins, or until the state of another worker has been
+    copied. Leaving it before the run is over ends this worker with a warning, and the others
+    continue. It can be entered once.
+    """
+
+    _own: OwnModel
+    _credentials: Credentials | None  # since the place was reserved
+    _status: Status  # of the run then
+
+    def __init__(self, see: Callable[..., OwnModel], options: _Options, site: Site) -> None:
+        self._see, self._options, self._site = see, options, site
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
+        self._result: Future[dict[str, Any]] | None = None
+        self._begun = threading.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._main: asyncio.Task[Any] | None = None
+        self._process: WorkerProcess | None = None
+        self._reserved: Reserved | None = None
+        self._holder: socket.socket | None = None  # reserves the place while it is open
+        self._is_inside = self._has_left = self._has_told_of_end = False
+
+    def use(
+        self, model: nn.Module, *, optimizer: Optimizers = None, scheduler: Schedulers = None
+    ) -> None:
+        """Set the model and the optimizer, if the program creates them after `gm.join`.
+
+        Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
+        """
+        self._check_new()
+        self._own = self._see(model, optimizer, scheduler)
+
+    def _check_new(self) -> None:
+        if self._is_inside or self._has_left:
+            raise ConfigError("this run has been entered; call `gm.join` again for another")
+
+    def __enter__(self) -> Run:
+        self._check_new()
+        self._is_inside = True
+        may_be_unsaved = self._options.folder is not None and self._options.checkpoint_every != 1
+        self._signals = SavingSignals(is_wanted=may_be_unsaved and self._site.size == 1)
+        try:
+            self._own.begin()
+            if self._site.speaks:
+                self._result = self._thread.submit(asyncio.run, self._take_part())
+                self._result.add_done_callback(lambda done: self._own.end(EndOfPart.of(done)))
+            if not self._own.wait():
+                self._raise_failure()
+                if self._site.speaks:
+                    self._options.events("warning", {
+                        "message": f"the run is over, and nothing is left to train: its last round "
+                        f"is in {str(self._options.folder)!r}; for a new run give another `folder=`"
+                    })  # fmt: skip
+            self._options.events.pass_warnings_on()
+        except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
+            self._leave()
+            raise
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        is_early = error is None and self._site.speaks and not self.over
+        self._leave(error)
+        if is_early:
+            warnings.warn(
+                f"this worker has left the run after {self.steps_completed} of {self.num_steps} "
+                f"steps, and the run continues without it; train until `run.step` returns False",
+                stacklevel=2,
+            )
+
+    def step(self, loss: Tensor | float | None = None, *, num_samples: int = 0) -> bool:
+        """Count an inner step; at the end of a round, exchange results with the other workers.
+
+        Args:
+            loss: of the step, for the reports.
+            num_samples: what the step was trained on, for the totals.
+
+        The processes of a site each pass their own: the mean loss and the sum of the samples count.
+
+        Returns whether the run continues. Raises the error that ended this worker's part. After a
+        stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
+        caught. After the end further steps are undone, so that the model stays the run's result.
+        """
+        if self._has_told_of_end:
+            warnings.warn(
+                "the run is over, and this loop goes on for nothing: end it when `run.step` "
+                "returns False",
+                stacklevel=2,
+            )
+        for warning in () if self.over else self._own.new_warnings():  # on all of a site
+            if self._site.speaks:
+                self._options.events("warning", {"message": warning})
+        goes_on = self._own.step(float("nan") if loss is None else loss, num_samples)
+        self._options.events.pass_warnings_on()
+        if goes_on:
+            return True
+        self._raise_failure()
+        self._has_told_of_end = True
+        return False
+
+    @contextlib.contextmanager
+    def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
+        """Announce other work between two steps, such as evaluation, so that the others wait.
+
+        Args:
+            reason: shown to the others.
+            at_most: how long it may last, such as "30min" or seconds; up to a day in all without a
+                step. A worker that takes longer than this plus the run's deadline is given up.
+
+        Raises `ConfigError` for another `at_most`, or outside the run's `with`.
+        """
+        at_most_s = _allowance_s(at_most)
+        if not self._is_inside:
+            raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
+        process = self._process
+        told = (
+            process.progress.busy(reason[:256], at_most_s) if process else contextlib.nullcontext()
+        )
+        with told:
+            yield
+
+    @property
+    def worker(self) -> int:
+        """This worker's index, 0 .. num_workers - 1.
+
+        It can be read before `with`, to choose a part of the data. The coordinator then reserves
+        the place for an hour, or until this process ends. The others do not wait for this worker.
+        """
+        return self._place().worker
+
+    @property
+    def num_workers(self) -> int:
+        """Workers that the run was planned for; can be read before `with`, like `worker`."""
+        return self._place().num_workers
+
+    @property
+    def num_rounds(self) -> int:
+        """Rounds of the whole run; can be read before `with`, like `worker`."""
+        return self._place().num_rounds
+
+    @property
+    def num_steps(self) -> int:
+        """Inner steps of the whole run, for learning-rate schedules; known before `with`."""
+        return self.num_rounds * self._options.method.inner_steps
+
+    @property
+    def rounds_completed(self) -> int:
+        """Rounds that are done."""
+        return self._own.rounds_completed
+
+    @property
+    def steps_completed(self) -> int:
+        """Inner steps that are done; a joiner continues the count of the others."""
+        return self._own.replica.steps_completed
+
+    @property
+    def over(self) -> bool:
+        """Return whether the run is over."""
+        return self._has_left or self._own.is_over()
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """This worker's summary, after the last round. Raises `ConfigError` before."""
+        outcome = self._own.outcome
+        if outcome is None or outcome.summary is None:
+            raise ConfigError("run.summary: a worker has a summary when it has done the last round")
+        return outcome.summary
+
+    # ------------------------------------------------------------------------------------- inside
+
+    def _place(self) -> Reserved:
+        if self._reserved is None:
+            told = self._site.tell(
+                lambda: self._thread.submit(asyncio.run, self._reserve()).result().model_dump()
+            )
+            self._reserved = Reserved(**told)
+        return self._reserved
+
+    async def _reserve(self) -> Reserved:
+        """Reserve a place, until `_holder` is closed, and ask what run it is in."""
+        options = self._options
+        index, self._credentials = own_credentials(options.certificates, options.worker)
+        client = Client(options.address, credentials=self._credentials)
+        try:
+            self._status = await client.status()
+            place, self._holder = await keep_place(
+                client, listen=options.listen, advertise=options.advertise, worker=index
+            )
+            return place
+        finally:
+            await client.close()
+
+    def _raise_failure(self) -> None:
+        assert self._own.outcome is not None
+        self._own.outcome.raise_error()
+
+    def _leave(self, error: BaseException | None = None) -> None:
+        """Stop the network's thread, and wait until it has ended.
+
+        Args:
+            error: of the user's program, which the others are told.
+        """
+        if self._result is not None and not self._result.done():
+            self._begun.wait()
+            assert self._loop is not None
+            with contextlib.suppress(RuntimeError):  # it has ended in this moment
+                self._loop.call_soon_threadsafe(self._stop, error)
+            self._own.end(EndOfPart())
+        self._thread.shutdown(wait=True)
+        if not self._has_left and self._site.speaks:
+            done = self._own.outcome
+            self._options.events("end", {"summary": None if done is None else done.summary})
+        self._options.events.close()
+        self._own.close()
+        self._site.close()
+        self._is_inside, self._has_left = False, True
+        self._signals.close(self._own.outcome)
+
+    def _stop(self, error: BaseException | None) -> None:
+        if self._process is not None:
+            self._process.stop()
+        if self._main is not None:
+            self._main.cancel(repr(error) if isinstance(error, Exception) else None)
+
+    async def _take_part(self) -> dict[str, Any]:
+        """Run this worker, in the network's thread."""
+        self._loop, self._main = asyncio.get_running_loop(), asyncio.current_task()
+        self._begun.set()
+        options = self._options
+        place = self._reserved = self._reserved or await self._reserve()
+        assert self._holder is not None
+        with self._holder:
+            free_port(self._holder, options.listen)
+            work = OwnWork(
+                method=options.method,
+                training=Training(
+                    workers=place.num_workers,
+                    rounds=place.num_rounds,
+                    batch_sizes=options.batch_sizes,
+                ),
+                seed=options.seed,
+                deadline_s=self._status.deadline_s,
+                keepalive_s=self._status.keepalive_s,
+                checkpoint_every=options.checkpoint_every,
+                moments=options.rejoin_moments,
+                own=self._own,
+            )
+            self._process = WorkerProcess(
+                work,
+                ProcessLink(
+                    options.address,
+                    options.listen,
+                    options.advertise,
+                    self._credentials,
+                    options.rate,
+                ),
+                folder=options.folder,
+                worker=place.worker,
+                events=options.events,
+                digests=False,
+                journal=True,
+            )
+            self._signals.tell(self._process)
+            progress = self._process.progress
+            self._own.count_rounds = lambda: progress.rounds_completed
+            self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
+            return await self._process.run()

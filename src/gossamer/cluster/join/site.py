@@ -1,0 +1,175 @@
+"""A site: the processes that are one worker together, which are one or those of a process group.
+
+Inside a site PyTorch trains the model, in any way that the user has chosen. Only the first process
+of a site is connected to the other sites; it *speaks* for the site.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+
+import gossamer.errors
+from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.training.layout import plain_name
+
+
+class Site(Protocol):
+    """The operations that the processes of a site do together.
+
+    All of them call the same methods in the same order. Each exchanges its `share` of the
+    parameters with other sites: at present that is all of them for the process that speaks, and
+    nothing for the others.
+    """
+
+    speaks: bool
+    """Whether this process speaks for the site."""
+
+    size: int
+    """Processes in the site."""
+
+    sign_every_s: float | None
+    """How often the process that speaks has to send the others a sign of life; None: never."""
+
+    def share(self, numel: int) -> slice:
+        """Return the part of a flat vector that this process exchanges with other sites."""
+
+    def read(self, own: Tensor, part: slice) -> Tensor:
+        """Return the elements `part` of a tensor that the site holds, flat.
+
+        The result may share the tensor's memory.
+
+        Args:
+            own: this process's tensor: a `DTensor`, or an ordinary one with the same values on all
+                processes.
+            part: differs between the processes.
+        """
+
+    def write(self, own: Tensor, part: slice, values: Tensor) -> None:
+        """Write to a tensor that the site holds; each process passes the elements `part` of it."""
+
+    def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
+        """Return a new tensor of the site, sharded like the parameter `like`.
+
+        Args:
+            values: this process's share of it.
+        """
+
+    def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return on all processes what `work` returns on the one that speaks, as JSON.
+
+        Raises on all what it raises there.
+        """
+
+    def sum(self, values: Sequence[float]) -> list[float]:
+        """Return the sums over all processes."""
+
+    def close(self) -> None:
+        """Leave the site; the other processes do not wait for this one any more."""
+
+
+class LoneProcess:
+    """A site of one process."""
+
+    speaks, size = True, 1
+    sign_every_s: float | None = None
+
+    def share(self, numel: int) -> slice:
+        return slice(0, numel)
+
+    def read(self, own: Tensor, part: slice) -> Tensor:
+        return _whole(own).reshape(-1)[part]
+
+    def write(self, own: Tensor, part: slice, values: Tensor) -> None:
+        target = _whole(own)
+        if not is_same_memory(target, values.view(target.shape)):
+            target.copy_(values.view(target.shape))
+
+    def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
+        return placed(values, like)
+
+    def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        return work()
+
+    def sum(self, values: Sequence[float]) -> list[float]:
+        return list(values)
+
+    def close(self) -> None:
+        return
+
+
+ALONE: Site = LoneProcess()
+
+
+def local_part(own: Tensor) -> Tensor:
+    """Return this process's part of a tensor, as an ordinary tensor without a graph.
+
+    `fully_shard` makes a `DTensor` of each parameter.
+    """
+    local: Tensor = own.to_local() if hasattr(own, "to_local") else own
+    return local.data
+
+
+def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return a model's parameters, the objects that its optimizer has, by each of their names."""
+    for module in model.modules():
+        reshard = getattr(module, "reshard", None)
+        if callable(reshard):  # `fully_shard` leaves some parameters whole after evaluation
+            reshard()
+    named = model.named_parameters(remove_duplicate=False)
+    return {plain_name(name): parameter for name, parameter in named}
+
+
+def placed(whole: Tensor, like: Tensor | None) -> Tensor:
+    """Return a tensor that all processes have, sharded like `like`; counters stay whole."""
+    is_counter = like is not None and whole.numel() == 1 and whole.shape != like.shape
+    if like is None or is_counter or not hasattr(like, "to_local"):
+        return whole
+    from torch.distributed.tensor import DTensor, Replicate, distribute_tensor
+
+    assert isinstance(like, DTensor)
+    same = [Replicate() for _ in like.placements]
+    placements = like.placements if whole.shape == like.shape else same
+    return distribute_tensor(whole, like.device_mesh, placements, src_data_rank=None)
+
+
+def _whole(own: Tensor) -> Tensor:
+    """Return a tensor as an ordinary one. Raises `ConfigError` if this process has only a part."""
+    local = local_part(own)
+    if local.shape != own.shape:
+        raise ConfigError(
+            "the model is sharded over several processes: call `gm.join(..., site=GROUP)` on each "
+            "of them, with the process group that trains it"
+        )
+    return local
+
+
+def is_same_memory(own: Tensor, view: Tensor) -> bool:
+    """Return whether two tensors share memory, shape, type and device."""
+    one, other = local_part(own), local_part(view)
+    alike = one.device == other.device and one.dtype is other.dtype and one.shape == other.shape
+    return alike and one.stride() == other.stride() and one.data_ptr() == other.data_ptr()
+
+
+def described(error: BaseException) -> dict[str, Any]:
+    """Return an error as JSON."""
+    kinds = [kind.__name__ for kind in type(error).__mro__]
+    plain = {name: value for name, value in vars(error).items() if isinstance(value, int | float)}
+    return {"kinds": kinds, "text": str(error) or kinds[0], "about": json.loads(json.dumps(plain))}
+
+
+def raisable(told: dict[str, Any] | None) -> GossamerError | None:
+    """Return the error in a result of `described`, with the nearest type in `gossamer.errors`."""
+    if told is None:
+        return None
+    for name in told["kinds"]:
+        kind = getattr(gossamer.errors, name, None)
+        if isinstance(kind, type) and issubclass(kind, GossamerError):
+            error = kind.__new__(kind, told["text"])  # some types make their text of other things
+            vars(error).update(told["about"])
+            return error
+    return RunFailed(f"the process that speaks for this site has ended: {told['text']}")

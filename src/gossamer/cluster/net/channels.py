@@ -1,0 +1,195 @@
+"""gRPC's channels and servers, with every time-out derived from the run's one keepalive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+from grpc import aio
+
+from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.net.certs import Credentials, Identity, identity_of, protected_address
+from gossamer.errors import ConfigError
+
+Options = list[tuple[str, Any]]
+
+CONNECT_KEEPALIVES = 3  # that connecting may take: four round trips, perhaps in a full queue
+STALL_KEEPALIVES = 4  # for which a transfer may stand still while its peer answers pings
+_PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
+_CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
+
+
+def _common_options(keepalive_s: float, largest_bytes: int, *, carries_payload: bool) -> Options:
+    """Return the options by which a connection without an answer is lost; for both ends.
+
+    gRPC closes a connection whose ping is not answered in time, however much else arrives on it,
+    and pings also to measure the bandwidth. A ping waits behind all payload in the socket's buffer.
+    So only connections without payload tell by pings whether the other end lives; transfers are
+    watched by their progress (`Route.is_slow`).
+    """
+    # The kernel takes this as TCP_USER_TIMEOUT. It covers a full queue, and a retransmission.
+    answer_s = keepalive_s * (STALL_KEEPALIVES if carries_payload else 1.5)
+    ping_s = max(_PING_BEHIND_PAYLOAD_S, answer_s) if carries_payload else answer_s
+    return [
+        ("grpc.keepalive_time_ms", _ms(keepalive_s / 2)),  # of silence, before a ping
+        ("grpc.keepalive_timeout_ms", _ms(answer_s)),
+        ("grpc.http2.ping_timeout_ms", _ms(ping_s)),  # for a frozen process, whose kernel answers
+        ("grpc.http2.bdp_probe", int(carries_payload)),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.max_receive_message_length", largest_bytes),
+    ]
+
+
+def open_channel(
+    address: str,
+    peer: str,
+    credentials: Credentials | None,
+    keepalive_s: float,
+    *,
+    largest_bytes: int,
+    carries_payload: bool = False,
+) -> aio.Channel:
+    """Return a channel that connects again and again until it is connected.
+
+    Args:
+        peer: the name in the certificate that its other end has to have.
+        largest_bytes: of an answer.
+    """
+    options = [
+        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
+        ("grpc.initial_reconnect_backoff_ms", 100),
+        ("grpc.min_reconnect_backoff_ms", _ms(CONNECT_KEEPALIVES * keepalive_s)),  # a time-out too
+        ("grpc.max_reconnect_backoff_ms", 1000),
+        ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
+        ("grpc.enable_http_proxy", 0),  # one for the web leads to no other process of a run
+        ("grpc.enable_retries", 0),  # retries are ours: a message is delivered once
+    ]
+    if credentials is None:
+        return aio.insecure_channel(address, options)
+    options.append(("grpc.ssl_target_name_override", peer))
+    return aio.secure_channel(address, credentials.for_channel(), options)
+
+
+def new_server(
+    handlers: grpc.GenericRpcHandler,
+    listen: str,
+    credentials: Credentials | None,
+    keepalive_s: float,
+    *,
+    largest_bytes: int,
+    connections: int,
+    streams: int,
+    calls: int,
+    handshake_s: float = 10.0,
+    carries_payload: bool = False,
+) -> tuple[aio.Server, str]:
+    """Return a server that has its port and is still to be started, and its address.
+
+    Args:
+        listen: HOST:PORT; port 0 takes a free one.
+        largest_bytes: of a request.
+        connections, calls: the most at a time, of all peers together.
+        streams: the most calls at a time on one connection.
+        handshake_s: for peers that connect and send nothing; at least the time for connecting.
+
+    Raises `ConfigError` if it cannot listen there.
+    """
+    options = [
+        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
+        ("grpc.http2.min_recv_ping_interval_without_data_ms", _ms(keepalive_s / 10)),
+        ("grpc.http2.max_ping_strikes", 0),  # our own keepalive must never count as abuse
+        ("grpc.so_reuseport", 0),  # a second process at the same port is a mistake
+        ("grpc.max_allowed_incoming_connections", connections),
+        ("grpc.max_concurrent_streams", streams),
+        (
+            "grpc.server_handshake_timeout_ms",
+            _ms(max(handshake_s, CONNECT_KEEPALIVES * keepalive_s)),
+        ),
+        ("grpc.max_metadata_size", 8192),
+        ("grpc.absolute_max_metadata_size", 16384),
+    ]
+    server = aio.server(options=options, maximum_concurrent_rpcs=calls)
+    server.add_generic_rpc_handlers((handlers,))
+    host, _ = protected_address(listen, credentials)
+    try:
+        if credentials is None:
+            port = server.add_insecure_port(listen)
+        else:
+            port = server.add_secure_port(listen, credentials.for_server())
+    except RuntimeError:
+        port = 0
+    if port == 0:
+        raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
+    return server, join_address(host, port)
+
+
+@contextmanager
+def cancellable() -> Iterator[None]:
+    """Raise `CancelledError` in place of a call's error if the task was cancelled meanwhile.
+
+    gRPC swallows a cancellation that comes just when the call fails. A loop that repeats the call
+    would then never end.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    before = task.cancelling()
+    try:
+        yield
+    except Exception as error:  # of any type, as callers wrap gRPC's; none is swallowed
+        if task.cancelling() > before:
+            raise asyncio.CancelledError from error
+        raise
+
+
+def common_name_of(context: aio.ServicerContext[Any, Any]) -> str:
+    """Return the name in the caller's certificate; empty without one."""
+    names = context.auth_context().get("x509_common_name", ())
+    return next(iter(names), b"").decode(errors="replace")
+
+
+def caller_of(context: aio.ServicerContext[Any, Any]) -> Identity | None:
+    """Return the identity in the caller's certificate; None without one."""
+    pem = next(iter(context.auth_context().get("x509_pem_cert", ())), None)
+    return None if pem is None else identity_of(pem)
+
+
+@dataclass(frozen=True)
+class ProcessLink:
+    """The way in which a process is connected with the others of its run.
+
+    Args:
+        coordinator: its address, HOST:PORT.
+        listen: where this process listens, HOST:PORT; port 0 takes a free one.
+        advertise: the address that the others are told; by default the one listened on.
+        credentials: this process's certificate; None on loopback only.
+        rate, delay_s: of a slow link to imitate, in bytes per second and seconds.
+    """
+
+    coordinator: str
+    listen: str = "127.0.0.1:0"
+    advertise: str | None = None
+    credentials: Credentials | None = None
+    rate: float | None = None
+    delay_s: float = 0.0
+
+
+def connections_of(processes: int) -> int:
+    """Return how many connections so many processes may have to one.
+
+    These are two each, those that are broken, and a few to ask for the status.
+    """
+    return 64 + 4 * processes
+
+
+def call_timeout_s(keepalive_s: float) -> float:
+    """Return how long one request to the coordinator may take, which may dial meanwhile."""
+    return max(_CALL_TIMEOUT_LEAST_S, 2 * keepalive_s)
+
+
+def _ms(seconds: float) -> int:
+    return max(1, round(seconds * 1000))

@@ -1,0 +1,563 @@
+"""The base of worker and syncer processes: a transport, and a connection to the coordinator.
+
+A process asks which run there is, listens, and takes part in it (`members.participant`). Meanwhile
+it follows the coordinator's views, and reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+from gossamer.cluster.coordinator import client
+from gossamer.cluster.coordinator.client import Client, OtherRun
+from gossamer.cluster.job import Job
+from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.net.channels import ProcessLink, connections_of
+from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
+from gossamer.cluster.process.wait_log import WaitNotes
+from gossamer.cluster.storage.checkpoint import Checkpoints
+from gossamer.cluster.storage.folder_settings import restart_warning
+from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.results import read_summary, set_results_aside
+from gossamer.cluster.storage.tape import TAPE, Tape
+from gossamer.cluster.transport.copier import Copier
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.limits import Limits
+from gossamer.comm.context import MethodState
+from gossamer.comm.segments import num_segments
+from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
+from gossamer.members.context import WorkerContext
+from gossamer.members.messages import Entry, Standing, Status, View
+from gossamer.members.overview import Notes
+from gossamer.members.participant import Participant
+from gossamer.members.peers import Peers
+from gossamer.members.plan import NEWCOMERS_MAX
+from gossamer.members.seats import Offer
+from gossamer.training.devices import current_device, device_thread, numerics_of
+from gossamer.utils.gc_tuning import light_collector
+
+Events = Callable[[str, dict[str, Any]], None]
+Work = Job | OwnWork
+_log = logging.getLogger(__name__)
+R = TypeVar("R")
+
+RESTART_S = 60.0  # long enough for a coordinator that is started again by a program
+SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions, buffers and reports are below this
+CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
+LONG_VECTOR = 1 << 20  # parameters; arithmetic on fewer takes less time than another thread
+
+
+def silent(kind: str, fields: dict[str, Any]) -> None:
+    """Ignore an event."""
+
+
+class Process(Participant):
+    """One process of a run from joining to the end.
+
+    Args:
+        job: what is run; must equal the coordinator's.
+        events: called with each event, as (kind, fields).
+    """
+
+    finished: ClassVar[str]  # the reason that the coordinator is given at the end
+
+    index: int  # among those of its role
+    run_id: str
+    summary: dict[str, Any] | None = None  # once its results are written
+    root: Path | None = None  # its folder, where it writes
+    _runs_home: Path | None = None  # where that is, as its user gave it: with "{run}"
+    _copies: UrlCopy | None = None  # of that folder, where it has a URL
+    _checkpoints: Checkpoints | None = None  # in that folder
+    _tape: Tape | None = None  # in that folder
+    _entered: Entry  # its way into the run, the newest
+    progress: ProcessProgress
+    _transport: GrpcTransport
+
+    def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
+        super().__init__()
+        self.job, self._link, self._events = job, link, events
+        self._engine = job.build_engine()
+        _, (self._replica,) = self._engine.new_replicas(1)
+        self._is_large = self._replica.layout.numel >= LONG_VECTOR
+        self._device = self._replica.parameters.device
+        self._thread = device_thread(self._device, self.role)
+        self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
+        self.progress = ProcessProgress()
+        self._copier = Copier(self._device, self.progress)
+        self._trainer: ThreadTrainer | None = None  # of the method's present run
+        self.stopped = False
+
+    # --------------------------------------------------------------------------- what differs
+
+    @abstractmethod
+    def _take_place(self, status: Status) -> None:
+        """Set `place` and what depends on it, in the run that the coordinator has."""
+
+    @abstractmethod
+    def _offer(self) -> Offer:
+        """Return the checkpoints that this process can go on from.
+
+        Runs in the thread, as it reads all of them to leave out damaged ones.
+        """
+
+    def _goes_on_alone(self) -> bool:
+        """Return whether this process can work without the coordinator, as a running method can."""
+        return self._in_method
+
+    @abstractmethod
+    async def _report(self) -> None:
+        """Report to the coordinator how far this process is, for ever."""
+
+    @abstractmethod
+    async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Save the method's state at a boundary."""
+
+    @abstractmethod
+    def _finish(self, state: MethodState) -> dict[str, Any]:
+        """Write the results to the folder, and return the summary.
+
+        Its "failure", if it has one, says in one line why the result is spoilt. The process then
+        ends with that error, and so does the coordinator.
+        """
+
+    async def _close(self) -> None:
+        """Close the connections to the others."""
+        await self._transport.close(0.0)
+
+    # -------------------------------------------------------------------------- start and end
+
+    async def run(self) -> dict[str, Any]:
+        """Take part until the end, and return the summary.
+
+        Raises `ConfigError` if the run refuses this process, `NonFiniteError` if training diverged
+        here, `OSError` if a disk stays full, `CheckpointError` if files are damaged, `RunFailed` if
+        the coordinator is needed and cannot be reached or if the written result is spoilt,
+        `TooLate` if the run ends before this process could take part, and `CommError` if
+        communication fails for good.
+        """
+        with light_collector(), current_device(self._device):
+            try:
+                while True:
+                    try:
+                        return await self._take_part_in_one_run()
+                    except OtherRun as error:
+                        self._events("warning", {"message": f"{error}; joining that one"})
+                        self._forget_run()
+            finally:
+                self._thread.shutdown(wait=False)
+                self._arithmetic.shutdown(wait=False, cancel_futures=True)
+                self._copier.close()
+
+    async def _take_part_in_one_run(self) -> dict[str, Any]:
+        """Return the summary. Raises as `run` does, and `OtherRun` if there is another run to join.
+
+        That only happens while this process waits: one that trains continues its run.
+        """
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._leave_folder)  # when the others were told of the end
+            where, credentials = self._link.coordinator, self._link.credentials
+            self._client = Client(where, credentials=credentials, keepalive_s=self.job.keepalive_s)
+            stack.push_async_callback(self._client.close)
+            await self._open(stack)
+            stack.push_async_callback(self._close)
+            await self._join()
+            self.summary = summary = await self._live()
+            if failure := summary.get("failure"):
+                raise RunFailed(failure)
+            return summary
+
+    def stop(self) -> None:
+        """End after the present training step, and send nothing more."""
+        self.stopped = True
+        self._end_training()
+
+    def hangs(self) -> bool:
+        """Return whether its training outlasts its end by a deadline, or at all if given up."""
+        patience_s = 0.0 if self._was_given_up and not self._in_method else self.job.deadline_s
+        return self._trainer is not None and not self._trainer.idle.wait(patience_s)
+
+    def _end_training(self) -> None:
+        if self._trainer is not None:
+            self._trainer.stopping = True
+
+    async def _live(self) -> dict[str, Any]:
+        main = asyncio.create_task(self.take_part(), name="main")
+        tasks = [
+            main,
+            asyncio.create_task(self._watch(), name="watch"),
+            asyncio.create_task(self._report(), name="report"),
+            asyncio.create_task(self._mind_reach(), name="reach"),
+            asyncio.create_task(self._warn_of_expiry(), name="expiry"),
+            asyncio.create_task(self._copier.watch(), name="copies"),
+            asyncio.create_task(self._mind_own_work(), name="own work"),
+        ]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done - {main}:
+                task.result()  # an error in the background ends the process
+            state = main.result()
+            if state is None:
+                raise self._too_late()
+            summary = await self._aside("writing its results", self._finish, state)
+            await self._tell_finished(summary.get("failure") or "")
+            return summary
+        except asyncio.CancelledError as cancelled:
+            main.cancel()
+            await asyncio.wait([main])  # with its end the method's transfers are given up
+            failure = str(cancelled)  # in a training loop of the user's own
+            with suppress(OutOfSync):
+                if failure:
+                    await self._client.leave("error", failure)
+                else:
+                    await self._client.leave("stopped", "stopped by its user")
+            raise
+        except OtherRun:  # whose coordinator knows nothing of this process
+            raise
+        except BaseException as error:  # a dismissal, divergence, a full disk, the user's own code
+            if not main.done():  # it would hear that it was given up, and join again
+                self.stop()
+                main.cancel()
+            with suppress(OutOfSync):
+                await self._client.leave(self.cause_of(error), str(error) or type(error).__name__)
+            raise
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _tell_finished(self, failure: str) -> None:
+        """Tell the coordinator that this process has finished; wait a while for one that restarts.
+
+        It would take this process for lost, and wait for it with all who join.
+        """
+        tell = partial(
+            self._client.leave,
+            "finished",
+            self.finished,
+            left_out=self.left_out,
+            failure=failure,
+            mixing=self.mixing,
+        )
+        try:
+            if await tell() or self._newest_view().phase == "ended":  # before this process
+                return
+            self._client.check_reach()
+            self._warn(
+                f"this {self.role} has finished, and its results are written; it waits up to "
+                f"{RESTART_S:g} s for the coordinator, to say so"
+            )
+            await tell(timeout_s=RESTART_S)
+        except TooLate:
+            set_results_aside(self.root, self.job.result, self._copies)
+            raise
+        except (OutOfSync, RunFailed):  # the work is done all the same
+            return
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or not self.stopped:
+                raise
+            task.uncancel()
+
+    def _too_late(self) -> TooLate:
+        view = self._newest_view()
+        late = {entry.worker for entry in view.entries if entry.start == "over"}
+        done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
+        names = ", ".join(f"{peer.role} {peer.worker} (at {peer.address})" for peer in done[:8])
+        where = f"{self.job.result} in the folder of {names or 'each worker that has finished'}"
+        if self.root is not None and (self.root / self.job.result).exists():
+            rounds = read_summary(self.root).get("rounds_completed")  # it may be of an earlier end
+            where = (
+                str(self.root / self.job.result) if rounds == self.job.training.rounds else where
+            )
+        return TooLate(
+            f"the run has ended, and this {self.role} came too late to take part: it holds no "
+            f"result. The trained model is {where}"
+        )
+
+    def _left_alone(self) -> RunFailed:
+        """Return the error of a process that was given up, and that nobody is left to join.
+
+        The others may have finished, which a coordinator without its store does not know.
+        """
+        return RunFailed(
+            f"the others gave this {self.role} up, and have all ended since; nobody has come for "
+            f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is "
+            f"{self.job.result} in their folders, and there is nothing left to do here; otherwise "
+            f"start them again, and then this {self.role}"
+        )
+
+    async def _open(self, stack: AsyncExitStack) -> None:
+        """Find out which run this is, and listen; `stack` ends what is needed until the end."""
+        status, line = await self._client.status(), self._link
+        self.run_id = status.run_id
+        self._take_place(status)
+        self._transport = GrpcTransport(
+            self.place, status.run_id, listen=line.listen, credentials=line.credentials,
+            rate=line.rate, delay_s=line.delay_s, limits=self._limits(),
+            num_workers=self.job.training.workers, num_syncers=self.job.method.num_syncers,
+            copier=self._copier,
+        )  # fmt: skip
+        self._peers = Peers(
+            self.place, self._transport, lambda lost: self._events("lost", {"worker": lost})
+        )
+        self._address = await self._transport.start()
+
+    def _settle_at(self, home: Home, name: str, *, stem: str) -> Path:
+        """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
+        own = home.below(name, run_id=self.run_id)
+        self.root, self._runs_home, self._tape = own.folder, home.folder, None
+        self._copies = None if own.url is None else UrlCopy(own, stem=stem, warn=self._warn)
+        return own.folder
+
+    async def _leave_folder(self) -> None:
+        if self._copies is not None:
+            await self._copies.settle()
+        if self._checkpoints is not None:
+            self._thread.submit(self._checkpoints.release)  # after what it writes now
+
+    def _limits(self) -> Limits:
+        """Return the limits for what others send: a vector of the model, or small payloads.
+
+        In an average, enough chunks of each peer may wait here to keep the links busy. Letters wait
+        until they are read.
+        """
+        size, workers = self._replica.parameters.nbytes, self.job.training.workers
+        chunk = size / num_segments(self._replica.layout.numel, workers) / workers
+        has_letters = self.job.method.num_syncers > 0
+        largest = 2 * size if has_letters else size  # syncers send values with their momentum
+        method, planned = self.job.method, workers + self.job.method.num_syncers
+        return Limits(
+            payload_max=max(largest, SMALL_PAYLOAD_BYTES),
+            keepalive=self.job.keepalive_s,
+            untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
+            connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
+        )
+
+    # ---------------------------------------------------------------------------- coordinator
+
+    def apply(self, view: View) -> None:
+        self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
+        super().apply(view)
+
+    async def _join(self) -> None:
+        offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
+        reply = await self._client.join(
+            address=self._link.advertise or self._address,
+            configuration=self.job.configuration,
+            worker=self.place,
+            role=self.role,
+            run_id=offer.run_id,
+            checkpoint_rounds=offer.numbers,
+            generation=offer.generation,
+            left_out=offer.left_out,
+        )
+        for warning in reply.warnings:
+            self._events("warning", {"message": warning})
+        if reply.view.run_id != self.run_id:  # the coordinator was replaced since `_open`
+            await self._client.leave("stopped", "it joins again, as the run here has changed")
+            raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
+        self.incarnation, self._report_every_s = reply.incarnation, reply.report_every_s
+        self.apply(reply.view)
+
+    async def _entry(self) -> Entry:
+        self._entered = entry = await super()._entry()
+        if self._checkpoints is not None and entry.start != "over":
+            await self._aside("taking its folder over", self._checkpoints.take_over)
+        if self._runs_home is not None and entry.start == "seed":
+            option = "--out {}" if isinstance(self.job, Job) else 'folder="{}"'
+            search = partial(restart_warning, option=option)
+            known = self._runs_home, self.run_id, self.job.configuration
+            if warning := await self._aside("looking for earlier checkpoints", search, *known):
+                self._warn(warning)
+        return entry
+
+    def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:
+        """Record the method's course of events in this context, if this process has a folder.
+
+        Args:
+            about: more about the state that the method goes on from, for a replay.
+        """
+        if self.root is None or not self.job.tape:
+            return nullcontext()
+        if self._tape is None:
+            process = {
+                "run_id": self.run_id,
+                "place": self.place,
+                "role": self.role,
+                "life": self._transport.life.hex(),
+                "workers": self.job.training.workers,
+                "syncers": self.job.method.num_syncers,
+                "rounds": self.job.training.rounds,
+                "machine": numerics_of(self._device),
+                "configuration": self.job.configuration,
+            }
+            self._tape = Tape(self.root / TAPE, process, self._warn)
+        ctx.course = self._tape
+        entry = self._entered.model_dump(exclude={"worker", "attempt"})
+        ways = {"beside": ctx.computes_beside, "estimates_tokens": ctx.estimates_tokens}
+        return self._tape.part({**entry, **about, **ways})
+
+    async def _leave(self, error: OutOfSync) -> None:
+        with suppress(OutOfSync):
+            await self._client.leave("out_of_sync", str(error), timeout_s=math.inf)
+
+    async def _watch(self) -> None:
+        def position() -> tuple[int, int]:
+            return self.progress.round_started, self.progress.rounds_completed
+
+        while True:
+            incarnation = self.incarnation
+            try:
+                async for view in self._client.watch(position):
+                    self.apply(view)
+            except OutOfSync as error:
+                await self._hear_out(error, incarnation)
+
+    async def _send(self, standing: Standing) -> None:
+        """Report to the coordinator."""
+        incarnation = self.incarnation
+        try:
+            await self._client.report(standing)
+        except OutOfSync as error:
+            await self._hear_out(error, incarnation)
+
+    async def _hear_out(self, error: OutOfSync, incarnation: int) -> None:
+        """Note that the others have given this process up; it may be told so many times."""
+        self.given_up(error, incarnation)
+        await asyncio.sleep(self._report_every_s)
+
+    async def _mind_reach(self) -> None:
+        """Log what this process waits for, and end it if it waits in vain.
+
+        Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
+        """
+        notes, loop = Notes(self.job.deadline_s), asyncio.get_running_loop()
+        waits, had_company_s = WaitNotes(self.role, self.job.deadline_s), loop.time()
+        while True:
+            await asyncio.sleep(self._report_every_s)
+            if not self._goes_on_alone():
+                self._client.check_reach()
+            view = self._newest_view()
+            if self._in_method or not self._was_given_up or view.phase != "gathering":
+                had_company_s = loop.time()
+            elif loop.time() - had_company_s >= client.AWAY_PATIENCE_S:
+                raise self._left_alone()
+            trains = self._in_method and bool(view.running_workers())
+            if self.place in view.leaving and not trains:
+                self.stop()
+                raise Interrupted("stopped in order")
+            if note := notes.due("" if self._in_method else view.note, loop.time()):
+                _log.warning("this %s waits: %s", self.role, note)
+            awaited, progress = self._transport.inbox.awaited, self.progress
+            position = (progress.round_started, progress.samples) if progress.is_waiting else None
+            peers = [peer for peer in view.peers if peer.worker in awaited]
+            for line in waits.due(peers, position, loop.time()):
+                _log.warning("%s", line)
+
+    async def _mind_own_work(self) -> None:
+        """Warn of each own work that hangs, as the coordinator may be away or go on waiting."""
+        told = None
+        while True:
+            await asyncio.sleep(self._report_every_s)
+            work = self.progress.stalled(self.job.deadline_s)
+            if work is not None and work != told:
+                told = work
+                print_stacks()
+                self._warn(
+                    f"this {self.role} has made no progress for {self.job.deadline_s:g} s in "
+                    f"{work.reason}; check its disk and its device. The calls that its threads "
+                    f"are in were printed to stderr"
+                )
+
+    async def _warn_of_expiry(self) -> None:
+        """Warn when this process's certificate or the authority's comes near its end, for ever."""
+        notes, credentials = ExpiryNotes(), self._link.credentials
+        while True:
+            for message in notes.due({} if credentials is None else credentials.ends):
+                self._warn(message)
+            await asyncio.sleep(self._report_every_s)
+
+    async def _aside(self, what: str, work: Callable[..., R], *args: Any) -> R:
+        """Do work of unknown length in the thread; the others wait for as long as it advances."""
+        counted = partial(self.progress.run, what, work, *args)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
+
+    async def _beside(self, work: Callable[[], R]) -> R:
+        """Do arithmetic in a thread; see `gossamer.comm.context.Context.compute`.
+
+        It has ended when this returns or raises, so that it does not write to reused memory.
+        """
+        counted = partial(self.progress.run, "arithmetic on its parameters", work)
+        done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
+        try:
+            return await asyncio.shield(done)
+        except asyncio.CancelledError:
+            while not done.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([done])
+            raise
+
+    async def _idle(self) -> None:
+        """Wait until the training step under way has ended, before this process joins again.
+
+        It would write to the new parameters. If it hangs, the others must not wait for a joiner.
+        """
+        free = asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
+        done, _ = await asyncio.wait([free], timeout=self.job.deadline_s)
+        if not done:
+            print_stacks()
+            self._events("warning", {
+                "message": "the step that was under way when the others gave this worker up has "
+                "not ended; it joins again when it has. If it hangs, stop this process and start "
+                "it again. The calls that its threads are in were printed to stderr",
+            })  # fmt: skip
+            await free
+
+    def _tell(self, kind: str, fields: dict[str, Any]) -> None:
+        self._events(kind, fields)
+
+    def _warn(self, message: str) -> None:
+        self._events("warning", {"message": message})
+
+    def _new_context(self) -> WorkerContext:
+        job = self.job
+        self._trainer = ThreadTrainer(
+            self._engine,
+            self._replica,
+            thread=self._thread,
+            progress=self.progress,
+            step_time_s=job.step_time_s,
+        )
+        return WorkerContext(
+            worker=self.place,
+            num_workers=job.training.workers,
+            num_rounds=job.training.rounds,
+            seed=job.seed,
+            deadline_s=job.deadline_s,
+            replica=self._replica,
+            trainer=self._trainer,
+            carrier=self._transport,
+            members=lambda: self._log,
+            boundary=self._boundary,
+            progress=self.progress,
+            ledger=self.progress.ledger,
+            report=self.progress.report_now.set,
+            warn=self._warn,
+            num_syncers=job.method.num_syncers,
+            connected=lambda: self._newest_view().running_workers(),
+            joining=lambda: self._newest_view().joining_workers(),
+            present_syncers=lambda: self._newest_view().running_syncers(),
+            norm_ratio_max=job.method.norm_ratio_max,
+            training=job.training,
+            beside=self._beside if self._is_large else None,
+            carrier_copies=True,
+        )

@@ -1,0 +1,305 @@
+"""Training in a thread beside the network's loop, and what a process counts of its work."""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from gossamer.cluster.join.engine import OwnModel
+from gossamer.comm.context import TrainReport
+from gossamer.comm.ledger import Ledger
+from gossamer.errors import ConfigError
+from gossamer.members.messages import Busy
+from gossamer.members.participant import Stopped
+from gossamer.members.progress import Progress
+from gossamer.training.devices import Sideline
+from gossamer.training.engine import Engine
+from gossamer.training.replica import Replica
+from gossamer.utils.heartbeat import beat, listening
+from gossamer.utils.host_memory import return_unused_memory
+
+R = TypeVar("R")
+
+NAP_S = 0.25  # a paced step notices so soon that it shall stop
+MOMENT_S = 0.25  # own work that ends sooner is not reported
+LARGE_MODEL_BYTES = 64 * 2**20
+
+
+def print_stacks() -> None:
+    """Print the calls that each thread is in, as a step that hangs shows no other sign."""
+    # There may be no stderr, or one that is no file.
+    with suppress(AttributeError, OSError, RuntimeError, TypeError, ValueError):
+        faulthandler.dump_traceback(sys.stderr)
+
+
+class _BeatAfterCalls(TorchFunctionMode):
+    """Makes a heartbeat of each PyTorch call of this thread."""
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        beat()
+        return result
+
+
+@dataclass(eq=False)
+class _Working:
+    """Gossamer's own work that is under way; see `ProcessProgress.working`."""
+
+    busy: Busy
+    is_awaited: bool
+    began_s: float
+    advanced_s: float
+
+
+@dataclass
+class ProcessProgress(Progress):
+    """The work of a process since it began; read by reports and by the summary."""
+
+    began_s: float | None = None  # when it had a state for the first time
+    report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
+    ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
+    starting: bool = False  # it has a state, and has done no step on it
+    trains_since_ns: int | None = None  # when the training that is under way began
+    _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
+    busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with their last moment
+    _workings: list[_Working] = field(default_factory=list)  # the oldest first
+
+    @contextmanager
+    def busy(self, reason: str, at_most_s: float) -> Iterator[None]:
+        """Do the user's work between two steps: the others are told to wait for it."""
+        work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
+        self.busy_works[work] = time.monotonic() + at_most_s
+        try:
+            yield
+        finally:
+            del self.busy_works[work]
+
+    @contextmanager
+    def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:
+        """Do Gossamer's own work in this thread; its heartbeats count as progress.
+
+        They count only for the oldest work under way, and not during training: otherwise work in
+        the background, which may come again and again, would hide a hang.
+
+        Args:
+            reason: what it is, such as "saving a checkpoint".
+            is_awaited: training or older work waits for this, so its heartbeats always count.
+        """
+        now_s = time.monotonic()
+        work = _Working(Busy(number=next(self._numbers), reason=reason), is_awaited, now_s, now_s)
+
+        def advance() -> None:
+            oldest = self._oldest() or work
+            work.advanced_s = time.monotonic()
+            if is_awaited or oldest is work:
+                oldest.advanced_s = work.advanced_s
+                self.counter += is_awaited or not self.trainings
+
+        advance()  # before a report can name it: its lease begins now
+        self._workings.append(work)
+        try:
+            with listening(advance), _BeatAfterCalls():
+                yield
+        finally:
+            advance()
+            self._workings.remove(work)
+
+    def run(self, reason: str, work: Callable[..., R], *args: Any) -> R:
+        """Return `work(*args)`, which is Gossamer's own work; see `working`."""
+        with self.working(reason):
+            return work(*args)
+
+    def _oldest(self) -> _Working | None:
+        return next(iter(self._workings), None)
+
+    def busy_with(self) -> Busy | None:
+        """Return the work that the others may have to wait for; None where there is none."""
+        if works := dict(self.busy_works):  # another thread may end one now
+            return max(works, key=works.__getitem__)
+        work = self._oldest()
+        if work is None or time.monotonic() - work.began_s < MOMENT_S:
+            return None
+        return work.busy if work.is_awaited or not self.trainings else None
+
+    def stalled(self, patience_s: float) -> Busy | None:
+        """Return own work that has not advanced for `patience_s`; None where there is none."""
+        work = self._oldest()
+        is_stalled = work is not None and time.monotonic() - work.advanced_s > patience_s
+        return work.busy if work is not None and is_stalled else None
+
+    @property
+    def is_waiting(self) -> bool:
+        # Waiting is excused without progress, and one task may wait while another's work hangs.
+        return super().is_waiting and self.busy_with() is None
+
+    def start_clock(self) -> None:
+        """Start the clock: what came before the worker had a state counts for nothing."""
+        if self.began_s is None:
+            self.began_s = time.monotonic()
+
+    def elapsed_s(self) -> float:
+        return 0.0 if self.began_s is None else time.monotonic() - self.began_s
+
+    def train_s(self) -> float:
+        """Return the time in which it has trained, with the training that is under way."""
+        since_ns = self.trains_since_ns
+        return (self.train_ns + (0 if since_ns is None else time.monotonic_ns() - since_ns)) / 1e9
+
+    def blocked_s(self) -> float:
+        """Return the time in which it did not train."""
+        return max(0.0, self.elapsed_s() - self.train_s())
+
+    def utilization(self) -> float:
+        """Training time over elapsed time."""
+        return min(1.0, self.train_s() / max(self.elapsed_s(), 1e-9))
+
+    def totals(self) -> dict[str, Any]:
+        """Return the figures that add up since the process began."""
+        return {
+            "samples": self.samples,
+            "time_s": self.elapsed_s(),
+            "train_time_s": self.train_s(),
+            "blocked_time_s": self.blocked_s(),
+            "bytes_sent": self.ledger.total(),
+            "bytes_by_kind": self.ledger.by_kind(),
+            "failed_transfers": self.failed_transfers,
+            "records": {n: {"count": c, "mean": t / c} for n, (c, t) in self.records.items()},
+        }
+
+
+class ThreadTrainer:
+    """Implements `gossamer.members.ports.Trainer` for one process.
+
+    Args:
+        thread: where the numerics run.
+        step_time_s: the least time that an inner step shall take, to play a larger model.
+    """
+
+    def __init__(
+        self,
+        engine: Engine | OwnModel,
+        replica: Replica,
+        *,
+        thread: ThreadPoolExecutor,
+        progress: ProcessProgress,
+        step_time_s: float,
+    ) -> None:
+        self._engine, self._replica, self._thread = engine, replica, thread
+        self._progress, self._step_time_s = progress, step_time_s
+        self._sideline = Sideline(replica.parameters.device)
+        self.stopping = False  # after the step that is under way
+        self.idle = threading.Event()  # cleared while the thread works for it
+        self.idle.set()
+
+    def scratch(self) -> Tensor:
+        return self._engine.scratch()
+
+    @property
+    def _own_steps(self) -> Engine:
+        """Return the engine for a method that makes its own steps; raise `ConfigError` for none."""
+        if isinstance(self._engine, OwnModel):
+            raise ConfigError(
+                "the gradients stay in your own training loop, and it sets the learning rate; this "
+                "method needs them"
+            )
+        return self._engine
+
+    def apply_gradient(self, gradient: Tensor) -> None:
+        self._own_steps.apply_gradient(self._replica, gradient)
+
+    def learning_rate(self) -> float:
+        return self._own_steps.learning_rate(self._replica)
+
+    async def _beside(self, work: Callable[[], R]) -> R:
+        """Run numerics beside the event loop."""
+        loop, aside = asyncio.get_running_loop(), self._sideline.work(work)
+
+        def noted() -> R:
+            self.idle.clear()
+            try:
+                return aside()
+            finally:
+                self.idle.set()
+
+        return await loop.run_in_executor(self._thread, noted)
+
+    async def _timed(self, work: Callable[[], R]) -> R:
+        """Run numerics beside the event loop, and count their time as training."""
+        started = self._progress.trains_since_ns = time.monotonic_ns()
+        try:
+            return await self._beside(work)
+        finally:
+            self._progress.train_ns += time.monotonic_ns() - started
+            self._progress.trains_since_ns = None
+
+    def _pacer(self) -> Callable[[], None]:
+        """Return what the training thread calls after each step."""
+        due = time.monotonic()
+
+        def step() -> None:
+            nonlocal due
+            self._progress.counter += 1
+            self._progress.starting = False
+            if self.stopping:
+                raise Stopped
+            due += self._step_time_s
+            while (ahead := due - time.monotonic()) > 0:
+                time.sleep(min(ahead, NAP_S))
+                if self.stopping:
+                    raise Stopped
+
+        return step
+
+    async def train(self, num_steps: int) -> TrainReport:
+        pacer = self._pacer()
+        report = await self._timed(
+            lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
+        )
+        if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # vectors of it are needed now
+            await self._beside(return_unused_memory)
+        return report
+
+    async def gradient(self) -> tuple[Tensor, TrainReport]:
+        engine, pacer = self._own_steps, self._pacer()
+
+        def work() -> tuple[Tensor, TrainReport]:
+            result = engine.gradient(self._replica)
+            pacer()
+            return result
+
+        return await self._timed(work)
+
+    async def gradients(
+        self, points: Sequence[Tensor], num_batches: int
+    ) -> tuple[list[Tensor], TrainReport]:
+        engine = self._own_steps
+        engine.check_points(points, num_batches)
+        held = [point.clone() for point in points]  # other tasks go on while the thread works
+        pacer = self._pacer()
+        return await self._timed(
+            lambda: engine.gradients(self._replica, held, num_batches, on_step=pacer)
+        )
+
+    async def predict(self) -> Tensor:
+        replica = self._replica
+        return await self._beside(
+            lambda: self._engine.predict(replica.parameters, replica.buffers, replica.counters)
+        )

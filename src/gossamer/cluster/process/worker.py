@@ -1,0 +1,539 @@
+"""A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import tempfile
+import time
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.coordinator.reservations import free_port, keep_place
+from gossamer.cluster.export import read_vectors
+from gossamer.cluster.job import Job
+from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.base import Events, Process, Work, silent
+from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.results import FINAL, read_summary, write_summary
+from gossamer.cluster.storage.tensor_file import Aside
+from gossamer.comm.context import MethodState
+from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
+from gossamer.comm.final_average import average_replicas
+from gossamer.comm.segments import EQUAL_WORK
+from gossamer.comm.state import places_of, settle, shared_tensors
+from gossamer.errors import ConfigError, Interrupted, OutOfSync
+from gossamer.members.context import WorkerContext
+from gossamer.members.donor import Donor
+from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
+from gossamer.members.patience import Patience
+from gossamer.members.seats import Offer
+from gossamer.members.worker import Worker
+from gossamer.training.memory import free_host_bytes
+
+CLOSE_GRACE_S = 2.0
+REPORT_PAUSE_S = 0.05  # the least time between two reports
+UNSAVED_AT_MOST_S = 600.0  # long enough to make room on a disk
+
+
+class WorkerProcess(Process, Worker):
+    """One worker process, from joining to the end.
+
+    Args:
+        job: what is run; must equal the coordinator's.
+        folder: for checkpoints and results, or a URL that has copies of them; None: none are
+            written. "{run}" in it stands for the beginning of the run's id.
+        worker: the index wanted; None: a free one.
+        events: called with each event, such as rounds, joins and losses.
+        digests: add a digest of the state to these events.
+        journal: write the rounds to `folder`, as there is no launcher that does.
+    """
+
+    finished = "did the last round"
+    hears_signals = False  # in a user's program: they call `end_after_round`
+
+    _checkpoints: WorkerCheckpoints | None = None
+
+    def __init__(
+        self,
+        job: Work,
+        link: ProcessLink,
+        *,
+        folder: Path | str | None = None,
+        worker: int | None = None,
+        events: Events = silent,
+        digests: bool = True,
+        journal: bool = False,
+    ) -> None:
+        Process.__init__(self, job, link, self._hear)
+        self._home = None if folder is None else Home.of(folder)
+        self._wanted, self._kept, self._digests = worker, 0, digests
+        self._listener, self._keeps_journal = events, journal
+        self._journal: Journal | None = None
+        self._method, self._moments = job.method, job.moments
+        self._told_equal_work = False
+        self._equal_works = 0.0, 0.0  # records of it until each of the last two boundaries
+        self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
+        self._moments_of: int | None = None  # rounds of its checkpoint that it had moments from
+        self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
+        self._saved_round = 0  # of the checkpoint that it has last written or loaded
+        self._write_s = 0.0  # how long the last checkpoint took
+        self._passed_s = -math.inf  # when the last boundary was passed
+
+    @property
+    def worker(self) -> int:
+        """Return its index."""
+        return self.place
+
+    # ------------------------------------------------------------------------------ start and end
+
+    @property
+    def _is_unsaved(self) -> bool:
+        """Return whether ending now would lose completed rounds that it can save."""
+        saves = self.root is not None and not self._method.num_syncers  # syncers have their own
+        is_new = self.progress.rounds_completed not in (0, self._saved_round)
+        return is_new and saves and self._in_method
+
+    def end_after_round(self) -> bool:
+        if self._is_unsaved and not self._saves_and_ends:
+            self._saves_and_ends, completed = True, self.progress.rounds_completed
+            again = " (again: at once)" if isinstance(self.job, Job) else ""
+            self._warn(f"round {completed} is not saved: ending after this round{again}")
+        return self._saves_and_ends
+
+    async def _close(self) -> None:
+        self._end_training()
+        self._donor.cancel()
+        self._transport.inbox.extender = None
+        await self._transport.close(0.0 if self.stopped else CLOSE_GRACE_S)
+
+    async def _open(self, stack: AsyncExitStack) -> None:
+        if self._wanted is None:
+            # Others may ask for a place before this process has joined.
+            line = self._link
+            place, holder = await keep_place(
+                self._client, listen=line.listen, advertise=line.advertise
+            )
+            self._kept = place.worker
+            stack.enter_context(holder)
+            free_port(holder, line.listen)
+        await super()._open(stack)
+
+    def _take_place(self, status: Status) -> None:
+        """Take the place wanted, or the one reserved."""
+        self.place = self._kept if self._wanted is None else self._wanted
+        self.index = self._replica.worker = self.place
+        self._others_train = status.phase == "running"
+        if self._home is not None:
+            name, stem = f"worker-{self.place:03d}", WorkerCheckpoints.stem
+            root = self._settle_at(self._home, name, stem=stem)
+            self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
+            if self._keeps_journal:
+                self._journal = Journal(root, self._about_run(), self._warn)
+        self._donor = Donor(self.place, self._pack_aside, self._reassign)
+
+    def _about_run(self) -> dict[str, Any]:
+        return {
+            "method": self.job.method.name,
+            "worker": self.place,
+            "workers": self.job.training.workers,
+            "rounds": self.job.training.rounds,
+            "seed": self.job.seed,
+            "run_id": self.run_id,
+            "world": "cluster",
+            "settings": self.job.configuration,
+            "recipe": dict(self.job.recipe) if isinstance(self.job, Job) else None,
+        }
+
+    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+        """Add an event to the journal, and pass it on."""
+        if self._journal is not None:
+            self._journal.hear(kind, fields)
+        self._listener(kind, fields)
+
+    def _offer(self) -> Offer:
+        if self._checkpoints is None:
+            return Offer()
+        self._checkpoints.sweep()
+        if self._copies is not None:
+            damaged = self._checkpoints.damaged()
+            self._copies.bring_back(is_needed=not self._others_train, damaged=damaged)
+        return self._checkpoints.offer()
+
+    async def _entry(self) -> Entry:
+        entry = await super()._entry()
+        if self._checkpoints is not None:
+            self._checkpoints.generation = entry.generation
+        return entry
+
+    # --------------------------------------------------------------------------------- coordinator
+
+    async def _report(self) -> None:
+        """Report at each boundary, as the members of later rounds depend on it, and in between."""
+        progress = self.progress
+        while True:
+            await asyncio.sleep(REPORT_PAUSE_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._report_every_s):
+                    await progress.report_now.wait()
+            progress.report_now.clear()
+            self._tell_cut_off()
+            is_held_up = progress.repeats and self._transport.unreached  # not by a slow peer
+            if self._saves_and_ends and is_held_up and not self._client.connected:
+                self.stop()  # a peer has ended first, and only the coordinator could leave it out
+                raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
+            counters, busy = self._transport.counters, progress.busy_with()
+            if busy is None:  # else bytes that come in would hide that the work hangs
+                progress.count_bytes(counters.bytes_sent + counters.bytes_received)
+                progress.count_letter_wait()
+            standing = Standing(
+                round_started=progress.round_started,
+                rounds_completed=progress.rounds_completed,
+                progress=progress.counter,
+                busy=busy,
+                starting=progress.starting,
+                **progress.of_waiting(),
+                **progress.of_failures(),
+                unreached=self._transport.unreached,
+                saves_at_signal=self._saves_and_ends or (self.hears_signals and self._is_unsaved),
+                loss=progress.loss,
+                utilization=progress.utilization(),
+                blocked_s=progress.blocked_s(),
+                bytes_sent=progress.ledger.total(),
+                hidden_s=progress.hidden_s(),
+                sent_to=progress.last_sent_to[:PEERS_SHOWN],
+            )
+            await self._send(standing)
+
+    def _tell_cut_off(self) -> None:
+        """Warn once of each worker that cannot be reached."""
+        alone = (
+            ". The coordinator is out of reach too: this worker goes on when they are back; if the "
+            "run has ended, stop it"
+        )
+        for warning in self._newly_cut_off(self._transport.unreached):
+            self._warn(warning + ("" if self._client.connected else alone))
+
+    def _end_method(self) -> None:
+        self._end_training()
+        super()._end_method()
+
+    async def _reassign(self, entry: Entry, reason: str) -> None:
+        self.apply(await self._client.reassign(entry.worker, entry.attempt, reason))
+
+    # --------------------------------------------------------------------------------------- life
+
+    async def _run_method(self, state: MethodState) -> None:
+        self.progress.start_clock()
+        self.progress.starting = True
+        assert self._ctx is not None
+        ends_with_average = isinstance(self.job, OwnWork) and not self._method.workers_agree
+        average = self._saved_average(state) if ends_with_average else None
+        if self.root is not None and average is None:  # the run had ended, and goes on
+            (self.root / FINAL).unlink(missing_ok=True)
+        with self._taped(self._ctx, moments_of=self._moments_of):
+            try:
+                await super()._run_method(state)
+            finally:
+                await self._finish_writing()
+        if average is not None:
+            await self._aside("loading the final average", self._load_average, average)
+        elif ends_with_average:
+            await self._run_as_member(self._average_models())
+            await self._settle()
+
+    async def _average_models(self) -> None:
+        """Replace this worker's model by the mean of all: its user has no other to go on with.
+
+        The checkpoints keep the worker's own values, from which a longer run continues.
+        Raises `TooLate` if the others have finished without this worker.
+        """
+        ctx = self._ctx
+        assert ctx is not None
+        if self._out_of_sync is not None:
+            raise self._out_of_sync
+        self._check_none_finished()
+        ctx.end_method()
+        last, has_drifted = ctx.planned_round(ctx.num_rounds), bool(self.drift)
+        try:
+            workers = await average_replicas(ctx, last, has_drifted)
+        except OutOfSync:
+            self._check_none_finished()  # if one has, there is no run left to join again
+            raise
+        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
+            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+
+    def _check_none_finished(self) -> None:
+        """Raise `TooLate` if another worker has ended with the run's model."""
+        view = self._newest_view()
+        late = {entry.worker for entry in view.entries if entry.start == "over"}
+        if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
+            raise self._too_late()
+
+    def _saved_average(self, state: MethodState) -> Path | None:
+        """Return the file with the final average, if this worker has finished this run before."""
+        if self.root is None or state.rounds_completed < self.job.training.rounds:
+            return None
+        summary, path = read_summary(self.root), self.root / FINAL
+        if "generation" not in summary:  # the first release saved the worker's own weights there
+            return None
+        is_same_run = summary.get("run_id") == self.run_id
+        is_same_round = summary.get("rounds_completed") == state.rounds_completed
+        return path if is_same_run and is_same_round and path.is_file() else None
+
+    def _load_average(self, path: Path) -> None:
+        places = places_of(self._replica, {}).values()
+        for place, values in zip(places, read_vectors(path), strict=True):
+            place.copy_(values)
+
+    def _new_context(self) -> WorkerContext:
+        ctx = super()._new_context()
+        self._transport.inbox.extender = ctx.patience = Patience(
+            self.place,
+            ctx.deadline,
+            self.progress,
+            send=self._transport.dispatch,
+            is_working=self._is_working,
+            warn=ctx.warn_once,
+        )
+        return ctx
+
+    def _is_working(self) -> bool:
+        """Return whether it is busy or in its first step: the coordinator limits their time."""
+        progress = self.progress
+        is_first_step = progress.starting and progress.trainings > 0
+        return self._client.connected and (is_first_step or progress.busy_with() is not None)
+
+    async def _begin(self) -> MethodState:
+        if self.progress.began_s is not None or self._took_donation:
+            await self._aside("building its model again", self._start_afresh)
+        assert self._ctx is not None
+        if self.job.starts_differ:
+            await share_start(self._ctx, self._log.of_round(0).workers)
+        return await self._ctx.compute(self.job.method.init, self._replica)
+
+    def _start_afresh(self) -> None:
+        """Build the replica again as it was before the first round."""
+        self._engine = self.job.build_engine()
+        _, (self._replica,) = self._engine.new_replicas(1)
+        self._replica.worker = self.worker
+        self._ctx = self._new_context()
+
+    async def _resume(self, round_index: int) -> MethodState:
+        if self._checkpoints is None:
+            raise ConfigError("the run goes on from checkpoints, and this worker has none")
+        checkpoints, replica = self._checkpoints, self._replica
+
+        def load() -> MethodState:
+            if round_index not in checkpoints.numbers():  # the coordinator's store may be old
+                raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
+            state = checkpoints.load(round_index, replica, self.job.method.init(replica))
+            settle(state, replica)  # here, so that the event loop finds nothing left to copy
+            return state
+
+        self._saved_round = round_index
+        return await self._aside("loading a checkpoint", load)
+
+    async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
+        if self._checkpoints is not None:
+            checkpoints = self._checkpoints
+
+            def take_over() -> Path | None:
+                if self.job.moments == "keep":
+                    self._moments_of = checkpoints.load_moments(self._replica)
+                return checkpoints.set_aside(after=entry.round)
+
+            kept = await self._aside("reading its own checkpoints", take_over)
+            if kept is not None:
+                self._warn(
+                    f"the run goes on from round {entry.round}, before this worker's newest "
+                    f"checkpoint, which is kept in {kept}"
+                )
+        about = {"donor": entry.donor, "round": entry.round, "seconds": seconds}
+        self._events("joined", {**about, "digest": await self._told_digest(state)})
+
+    def state_digest(self, state: MethodState) -> str | None:
+        """Return a digest of parameters and method state; equal on workers that must agree."""
+        return digest([self._replica.parameters, *shared_tensors(state).values()])
+
+    async def _told_digest(self, state: MethodState) -> str | None:
+        """Return the digest for an event; None where events have none."""
+        return await self._beside(lambda: self.state_digest(state)) if self._digests else None
+
+    # --------------------------------------------------------------------------------- boundaries
+
+    async def _pack_aside(self, state: MethodState) -> Donation:
+        """Copy the state, beside the event loop."""
+        return await self._aside("copying its state for a joiner", self._pack, state)
+
+    def _pack(self, state: MethodState) -> Donation:
+        """Copy the state to disk if there is room, as it is large and takes long to send."""
+        folder = Path(tempfile.gettempdir()) if self.root is None else self.root
+
+        def pack_by(keep: Keep) -> Donation:
+            rounded = self.job.method.rounded_for_joiners
+            return pack(self._replica, state, self.job.moments, rounded=rounded, keep=keep)
+
+        try:
+            return pack_by(lambda parts: Aside(folder, parts).reads())
+        except OSError:  # full, which the next checkpoint reports; the joiner gets it all the same
+            return pack_by(in_memory)
+
+    async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Send the state to joiners, save it, and report the round."""
+        index, round_s = state.rounds_completed, time.monotonic() - self._passed_s
+        await self._finish_writing()
+        try:
+            await self._at_boundary(ctx, state)
+        except OutOfSync:
+            if self._entered.start == "donor" and self._entered.round == index:
+                await self._save(state)  # its donor is lost, and nobody else may have this state
+            raise
+        every, is_last = self.job.checkpoint_every, self._is_last(state)
+        due = is_last or (every and index % every == 0)
+        snapshot = None
+        if index and due:
+            if not is_last and index < ctx.num_rounds:
+                snapshot = await self._copy_to_save(state, round_s)
+            if snapshot is None:
+                await self._save(state, is_last=is_last)
+                # A signal may have come meanwhile.
+                is_last = is_last or (self._saved_round == index and self._is_last(state))
+        progress = self.progress
+        self._tell_equal_work()
+        told = {
+            "round": index,
+            "loss": progress.loss,
+            "utilization": progress.utilization(),
+            "digest": await self._told_digest(state),
+            "activity": ctx.round_activity,
+            **progress.totals(),
+        }
+        if snapshot is None:
+            self._events("boundary", told)
+        else:
+            self._writing = asyncio.create_task(self._write_behind(snapshot, told), name="saving")
+        self._passed_s = time.monotonic()
+        if is_last:
+            done = await self._end_in_order(state)
+            if self._checkpoints is not None:
+                done.add_note(f"saved in {self.root}; the same command comes back")
+            raise done
+
+    async def _copy_to_save(self, state: MethodState, round_s: float) -> Snapshot | None:
+        """Return a copy of a learner's state, to write during training; None: save it now.
+
+        That needs room for the copy, and a disk that is done well within a round: otherwise a crash
+        could cost two rounds. Small models are saved in no time.
+        """
+        is_learner = self._method.num_syncers > 0 and self._checkpoints is not None
+        if not is_learner or not self._is_large or 2 * self._write_s > round_s:
+            return None
+        snapshot = Snapshot.of_worker(self._replica, state)
+        size = sum(tensor.nbytes for tensor in snapshot.tensors.values())
+        if size * self.job.training.workers > (free_host_bytes() or 0) / 2:  # all may be here
+            return None
+        return await self._aside("copying its state for a checkpoint", snapshot.copied)
+
+    async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
+        """Write a checkpoint, then report its round: listeners count on finding it."""
+        assert self._checkpoints is not None
+        write = self._checkpoints.write
+        writing = asyncio.to_thread(self.progress.run, "saving a checkpoint", write, snapshot)
+        await self._written(writing, snapshot.number)
+        self._events("boundary", told)
+
+    async def _finish_writing(self) -> None:
+        """Wait for the checkpoint that is being written, if there is one. Raises its error."""
+        if self._writing is not None:
+            await asyncio.wait([self._writing])  # goes on if this is cancelled
+            done, self._writing = self._writing, None
+            done.result()
+
+    async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
+        """Write a checkpoint now, if this worker has a folder."""
+        if self._checkpoints is not None:
+            saved = self._replica, state, self.left_out
+            work = self._aside("saving a checkpoint", self._checkpoints.save, *saved)
+            await self._written(work, state.rounds_completed, is_last=is_last)
+
+    async def _written(
+        self, writing: Awaitable[Path], number: int, *, is_last: bool = False
+    ) -> None:
+        """Wait until a checkpoint is written, and have it copied to the run's URL.
+
+        If one fails that is not the last, training goes on for a while: the disk may have room
+        again by the next one, or the file server be back.
+        """
+        began_s = time.monotonic()
+        try:
+            await writing
+        except OSError as error:
+            now_s = time.monotonic()
+            self._unsaved_since_s = min(now_s, self._unsaved_since_s)
+            if is_last or now_s - self._unsaved_since_s >= UNSAVED_AT_MOST_S:
+                raise
+            self._warn(
+                f"{error}; this worker trains on, tries again at its next checkpoint, and ends if "
+                f"none can be written for {UNSAVED_AT_MOST_S:g} s"
+            )
+            return
+        self._saved_round = number
+        self._unsaved_since_s, self._write_s = math.inf, time.monotonic() - began_s
+        if self._copies is not None:
+            self._copies.push()
+
+    def _tell_equal_work(self) -> None:
+        """Warn once if two workers have trained on the same batches in two rounds in a row.
+
+        In one round that means little: a joiner may send its donor's values before its first step.
+        """
+        before, last = self._equal_works
+        count, _ = self.progress.records.get(EQUAL_WORK, (0, 0.0))
+        self._equal_works = last, count
+        if before < last < count and not self._told_equal_work:
+            self._told_equal_work = True
+            self._warn(
+                "two workers have sent the same outer gradient: they train on the same batches, "
+                "and one of them adds nothing. Give each its own part of the data, by its index "
+                "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)"
+            )
+
+    def _earlier_failure(self) -> str | None:
+        """Return what spoilt its result, if it had finished before and did no round since."""
+        if self.root is None or self._entered.round < self.job.training.rounds:
+            return None
+        summary = read_summary(self.root)
+        return summary.get("failure") if summary.get("run_id") == self.run_id else None
+
+    def _finish(self, state: MethodState) -> dict[str, Any]:
+        """Write the results to the worker's folder, and return the summary."""
+        progress, loss = self.progress, self.progress.loss
+        if loss is None and self._journal is not None:  # it did no round itself
+            loss = self._journal.earlier_loss
+        summary = {
+            "schema_version": 1,
+            "worker": self.worker,
+            "run_id": self.run_id,
+            "generation": self._entered.generation,
+            "left_out": list(self.left_out),
+            "method": self.job.method.name,
+            "rounds_completed": progress.rounds_completed,
+            "train_loss": loss,
+            "utilization": progress.utilization(),
+            **progress.totals(),
+            **progress.of_failures(),
+            "failure": self.drift or self._earlier_failure(),
+            "digest": self.state_digest(state),
+        }
+        if self.root is not None:
+            self.job.write_model(self.root, self._replica)
+            write_summary(self.root, summary)
+            if self._copies is not None:
+                self._copies.push()
+        return summary

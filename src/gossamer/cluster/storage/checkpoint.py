@@ -1,0 +1,447 @@
+"""The checkpoints of one process on its own disk.
+
+A worker's are folders like `round-000012`, with `worker.safetensors` and `state.json`. A folder
+gets its name when both files are complete, and old ones are removed. A syncer saves what it has
+merged, in folders like `merge-000000012`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, ClassVar, NamedTuple
+
+from torch import Tensor
+
+from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.comm.context import MethodState
+from gossamer.comm.donation import check_model
+from gossamer.comm.state import (
+    S,
+    below,
+    moments_of,
+    places_of,
+    progress_of,
+    set_progress,
+    state_scalars,
+    state_tensors,
+    with_tensors,
+)
+from gossamer.errors import CheckpointError, ConfigError, OutOfSync
+from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
+from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.states import upgrade_state
+from gossamer.training.devices import host_copy
+from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import (
+    FolderLock,
+    check_versions,
+    complete,
+    read_sealed,
+    remove,
+    seal,
+    sweep,
+    written_aside,
+)
+from gossamer.utils.stored_tensors import StoredTensors
+
+SCHEMA_VERSION = 1
+OWNER = ".owner"  # has the run and a token of the process that took the folder over last
+FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
+_log = logging.getLogger(__name__)
+
+
+class Snapshot(NamedTuple):
+    """The content of a checkpoint.
+
+    Args:
+        parts: tensors in further files, by file name; see `SyncerCheckpoints.save`.
+    """
+
+    number: int
+    tensors: dict[str, Tensor]
+    document: dict[str, Any]
+    parts: Mapping[str, dict[str, Tensor]] = MappingProxyType({})
+
+    @classmethod
+    def of_worker(
+        cls, replica: Replica, state: MethodState, left_out: Sequence[int] = ()
+    ) -> Snapshot:
+        """Return the boundary before round `state.rounds_completed`; the tensors are no copies."""
+        tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
+        document = {
+            "state": state_scalars(state),
+            "left_out": list(left_out),
+            "model": replica.model,
+            "schedule": replica.schedule,
+            **progress_of(replica),
+        }
+        return cls(state.rounds_completed, tensors, document)
+
+    def copied(self) -> Snapshot:
+        """Return a worker's snapshot in host memory of its own, so that training can go on."""
+        return self._replace(tensors={name: host_copy(t) for name, t in self.tensors.items()})
+
+
+class Checkpoints:
+    """The checkpoints of one process. Damaged ones are skipped with a warning.
+
+    Whatever reads or removes them raises `UnknownVersion` if another release has written one.
+
+    Args:
+        root: folder of this process.
+        run_id: of the run that they belong to.
+        warn: called with a message for each damaged one.
+    """
+
+    stem: ClassVar[str]
+    digits: ClassVar[int]
+    file: ClassVar[str]
+    kept: ClassVar[int]
+
+    def __init__(
+        self,
+        root: Path,
+        run_id: str | None = None,
+        warn: Callable[[str], None] = _log.warning,
+    ) -> None:
+        self.root, self.run_id, self._warn = root, run_id, warn
+        self.generation = 0  # of those that are saved from now on
+        self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
+        self._lock: FolderLock | None = None
+        self._token: str | None = None  # since `take_over`
+        self._written: dict[int, dict[str, int]] = {}  # by this process: checksums of their files
+
+    def numbers(self) -> tuple[int, ...]:
+        """Return the numbers of the undamaged ones, ascending; reads each one's files once."""
+        return tuple(number for number in self._found() if self._is_whole(number))
+
+    def _found(self) -> dict[int, Path]:
+        """Return the complete ones, damaged or not, after checking the versions of new ones."""
+        found = complete(self.root, self.stem)
+        unread = [folder for n, folder in found.items() if self._documents.get(n) is None]
+        check_versions(unread, [SCHEMA_VERSION])
+        return found
+
+    def damaged(self) -> set[int]:
+        """Return the numbers of the damaged ones, which are read again at the next use."""
+        found = set(complete(self.root, self.stem)).difference(self.numbers())
+        for number in found:
+            del self._documents[number]
+        return found
+
+    def _is_whole(self, number: int) -> bool:
+        if number not in self._documents:
+            try:
+                self._documents[number] = self._document(number)
+            except CheckpointError as error:
+                self._documents[number] = None
+                self._warn(f"{error}; this checkpoint is left out")
+        return self._documents[number] is not None
+
+    def _document(self, number: int) -> dict[str, Any]:
+        folder = self._folder(number)
+        check_versions([folder], [SCHEMA_VERSION])
+        return read_sealed(folder)
+
+    def _content(
+        self, number: int, blank: MethodState
+    ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
+        """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
+        document, tensors = self._document(number), StoredTensors(self._folder(number) / self.file)
+        if not is_unsealed(document):
+            return document, tensors
+        scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
+        return document | {"state": scalars}, named
+
+    def offer(self) -> Offer:
+        """Return the undamaged ones of the newest generation."""
+        return Offer.of({number: self._documents[number] or {} for number in self.numbers()})
+
+    def _folder(self, number: int) -> Path:
+        return self.root / f"{self.stem}{number:0{self.digits}d}"
+
+    def take_over(self) -> None:
+        """Keep the process that had the folder before from writing to it, should it be alive.
+
+        It may have been frozen, and given up, while it saved. Call this when the coordinator has
+        decided that this process takes part. Raises `ConfigError` as `sweep` does.
+        """
+        token = f"{self.run_id} {uuid.uuid4().hex}"
+        try:
+            self.root.mkdir(parents=True, exist_ok=True)
+            self._hold()
+            (self.root / OWNER).write_text(token)
+            self._token = token
+        except OSError:  # the disk is full: the next checkpoint says so
+            self._token = None
+
+    def _hold(self) -> None:
+        """Lock the folder until `release`, unless an earlier process of the run still has it."""
+        until_s = time.monotonic() + FORKS_END_S
+        while self._lock is None:
+            try:
+                self._lock = FolderLock(self.root)
+            except ConfigError:
+                if self._owner().partition(" ")[0] in ("", self.run_id):
+                    return
+                if time.monotonic() >= until_s:
+                    raise
+                time.sleep(0.2)
+
+    def release(self) -> None:
+        """Leave the folder to others."""
+        if self._lock is not None:
+            self._lock.release()
+
+    def _owner(self) -> str:
+        """Return the token of the process that took the folder over last; empty if none has."""
+        try:
+            return (self.root / OWNER).read_text()
+        except OSError:
+            return ""
+
+    def _is_replaced(self) -> bool:
+        """Return whether another process has taken the folder over."""
+        return self._token is not None and self._owner() not in ("", self._token)
+
+    def _check_owner(self) -> None:
+        if self._is_replaced():
+            raise OutOfSync(f"a new process has taken over {self.root}")
+
+    def sweep(self) -> None:
+        """Remove the incomplete files of killed processes, unless another one uses the folder.
+
+        Raises `ConfigError` where a process of another run does, whose checkpoints would mix with
+        this one's.
+        """
+        if self._is_replaced() or not self.root.is_dir():
+            return
+        self._found()  # what another release has left incomplete is not ours to remove
+        with suppress(OSError):  # the disk is full or read-only: the next checkpoint says so
+            self._hold()
+        if self._lock is not None:
+            for folder in sweep(self.root, self.stem):
+                self._warn(f"{folder} has no state.json; this checkpoint is removed")
+
+    def write(self, snapshot: Snapshot) -> Path:
+        """Write a checkpoint, complete or not at all, and remove old ones.
+
+        Raises `OSError` where the disk is full or may not be written to, and `OutOfSync` where
+        another process has taken the folder over.
+        """
+        self._check_owner()
+        self.sweep()
+        number, tensors, document, parts = snapshot
+        folder = self._folder(number)
+        document = {
+            "schema_version": SCHEMA_VERSION,
+            "run_id": self.run_id,
+            "generation": self.generation,
+            **document,
+        }
+        try:
+            with written_aside(folder) as aside:
+                write_tensors(aside / self.file, tensors)
+                checksums = seal(aside, document, self._write_parts(number, aside, parts))
+                self._check_owner()  # writing takes long, and longer if the process was frozen
+        except OSError as error:
+            raise OSError(f"cannot write checkpoint {folder}: {error}") from None
+        self._documents[number], self._written[number] = document, checksums
+        kept = self.numbers()[-self.kept :]
+        for old in complete(self.root, self.stem):
+            if old not in kept:
+                remove(self._folder(old))
+                self._documents.pop(old, None)
+                self._written.pop(old, None)
+        return folder
+
+    def _write_parts(
+        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
+    ) -> dict[str, int]:
+        """Write the parts that have changed, link the others, and return the checksums of these.
+
+        They are linked to the checkpoint that is about to be removed. So those that are kept share
+        no file, and a damaged file spoils only one of them. One part after the other is
+        written again in any case, so that damage does not last.
+        """
+        oldest, linked = number - self.kept, {}
+        for index, (name, tensors) in enumerate(parts.items()):
+            is_renewed = index == number // self.kept % len(parts)
+            if name in self._written.get(oldest, ()) and not is_renewed:
+                with suppress(OSError):  # the file system has no hard links
+                    (folder / name).hardlink_to(self._folder(oldest) / name)
+                    linked[name] = self._written[oldest][name]
+            if name not in linked:
+                write_tensors(folder / name, tensors)
+        return linked
+
+
+class WorkerCheckpoints(Checkpoints):
+    """The checkpoints of one worker, by completed rounds."""
+
+    stem, digits, file, kept = "round-", 6, "worker.safetensors", CHECKPOINTS_KEPT
+
+    def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
+        """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
+
+        Raises `OSError` where the disk is full or may not be written to; what was there stays, and
+        nothing half-written does.
+        """
+        return self.write(Snapshot.of_worker(replica, state, left_out))
+
+    def set_aside(self, *, after: int) -> Path | None:
+        """Rename the newest checkpoint, if it is of a round after `after`; return the new folder.
+
+        The run has continued from an earlier round without this worker. So what it had trained is
+        no longer part of the run, and this may be the only copy.
+        """
+        later = [completed for completed in self.numbers() if completed > after]
+        if not later:
+            return None
+        for completed in later[:-1]:
+            remove(self._folder(completed))
+        kept = self.root / f"abandoned-{later[-1]:06d}"
+        check_versions([kept], [SCHEMA_VERSION])
+        remove(kept)
+        return self._folder(later[-1]).rename(kept)
+
+    def load(self, round_index: int, replica: Replica, blank: MethodState) -> MethodState:
+        """Put the replica back as it was, and the method's state, whose tensors are `blank`'s.
+
+        Checkpoints of later rounds are removed, as the run does these again.
+
+        Raises `CheckpointError` if files are damaged or of another model, and `ConfigError` if it
+        is known how the models differ.
+        """
+        document, saved = self._content(round_index, blank)
+        path = self._folder(round_index) / self.file
+        check_model(document.get("model", replica.model), replica.model, str(path))
+        if replica.optimizer is not None:
+            replica.optimizer.load_state_tensors({})  # the saved moments need their room
+        others = _read_into(path, saved, places_of(replica, state_tensors(blank)))
+        set_progress(replica, document)
+        replica.schedule = document.get("schedule") or replica.schedule
+        if replica.optimizer is not None:
+            replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
+        for later in [r for r in self._found() if r > round_index]:
+            remove(self._folder(later))  # rounds that the run does anew
+        tensors = state_tensors(blank) | below("state.", others)
+        return _state(path, blank, tensors, document)
+
+    def load_moments(self, replica: Replica) -> int | None:
+        """Load only the inner moments of the newest checkpoint, for a joiner that keeps its own.
+
+        Returns the rounds of that checkpoint; None where there is none, and the moments are zero.
+        """
+        rounds = self.numbers()
+        if replica.optimizer is None:
+            return None
+        # Those in memory are on no tape, so that a replay could not have them, and need the room.
+        replica.optimizer.load_state_tensors({})
+        if not rounds:
+            return None
+        path = self._folder(rounds[-1]) / self.file
+        replica.optimizer.load_state_tensors(below("moments.", StoredTensors(path)), copy=False)
+        return rounds[-1]
+
+
+class SyncerCheckpoints(Checkpoints):
+    """The states of one syncer after its newest merges, on disk."""
+
+    stem, digits, file, kept = "merge-", 9, "syncer.safetensors", 2
+
+    def save(self, state: MethodState, parts: Mapping[str, Sequence[slice]] | None = None) -> int:
+        """Write the state, and return its number. On disk when this returns.
+
+        Args:
+            parts: see `gossamer.methods.base.Method.syncer_parts`. Each gets a file, which is
+                written only if it is new. Its tensors are named "vector@offset".
+
+        Raises `OSError` where the disk is full or may not be written to; what was there stays.
+        """
+        number = max(self.numbers(), default=-1) + 1  # replays count merges
+        tensors = state_tensors(state)
+        vectors = {name: tensors.pop(name) for name in state.in_parts} if parts else {}
+        files = {
+            f"{part}.safetensors": {
+                f"{n}@{s.start}": v[s] for n, v in vectors.items() for s in slices
+            }
+            for part, slices in (parts or {}).items()
+        }
+        document = {"state": state_scalars(state), "parts": list(files)}
+        self.write(Snapshot(number, tensors, document, files))
+        return number
+
+    def load(self, blank: MethodState) -> MethodState:
+        """Return the newest state, whose tensors are `blank`'s.
+
+        Raises `CheckpointError` where files are missing, damaged or of another model.
+        """
+        numbers = self.numbers()
+        if not numbers:
+            raise CheckpointError(f"{self.root} holds no checkpoint of a syncer")
+        document, saved = self._content(numbers[-1], blank)
+        path, tensors = self._folder(numbers[-1]) / self.file, state_tensors(blank)
+        fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
+        if files := [path.with_name(name) for name in document.get("parts", ())]:
+            _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts})
+        self._written.clear()  # merges that were lost are made again, under the same names
+        return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
+
+    def forget(self) -> None:
+        """Remove all of them, as the run begins anew."""
+        self._written.clear()
+        for number in self._found():
+            remove(self._folder(number))
+
+
+def _state(path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]) -> S:
+    try:
+        return with_tensors(type(blank), tensors, document["state"])
+    except TypeError as error:  # too many fields, or too few
+        raise CheckpointError(f"{path} is of another method: {error}") from None
+
+
+def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
+    """Fill vectors from the files of their parts. Raises `CheckpointError` as `_read_into` does."""
+    missing = sum(vector.numel() for vector in vectors.values())
+    for path in files:
+        for key, values in StoredTensors(path).items():
+            name, _, offset = key.partition("@")
+            place = vectors[name][int(offset) :][: len(values)] if name in vectors else None
+            if place is None or (place.shape, place.dtype) != (values.shape, values.dtype):
+                raise CheckpointError(f"{path} is of another model")
+            place.copy_(values)
+            missing -= len(values)
+    if missing:
+        raise CheckpointError(f"{files[0].parent} is of another model")
+
+
+def _read_into(
+    path: Path, saved: Mapping[str, Tensor], places: dict[str, Tensor]
+) -> dict[str, Tensor]:
+    """Copy each tensor of `path` into its place in memory, and return those that have none.
+
+    Raises `CheckpointError` where files are damaged or of another model.
+    """
+    others: dict[str, Tensor] = {}
+    for name in saved:
+        place = places.pop(name, None)
+        if place is None:
+            others[name] = saved[name]
+        elif isinstance(saved, StoredTensors) and saved.fits(name, place):
+            saved.read_into(name, place)
+        else:
+            tensor = saved[name]
+            if place.shape != tensor.shape or place.dtype != tensor.dtype:
+                raise CheckpointError(f"{path} is of another model")
+            place.copy_(tensor)
+    if places:
+        raise CheckpointError(f"{path} has no {', '.join(places)}")
+    return others

@@ -1,0 +1,110 @@
+"""Reads the settings of a run from a process's folder, and finds earlier runs of the same ones."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
+from gossamer.cluster.storage.remote import METRICS
+from gossamer.cluster.storage.selection import read_label
+from gossamer.cluster.storage.tape import TAPE
+from gossamer.utils.checkpoint_folders import complete
+
+
+class FolderSettings(NamedTuple):
+    """What a process has written down of its run.
+
+    Args:
+        configuration: see `Job.configuration`.
+        recipe: see `Job.recipe`; None if it has not written that.
+    """
+
+    configuration: dict[str, Any]
+    recipe: dict[str, Any] | None = None
+
+
+def settings_in(folder: Path) -> FolderSettings | None:
+    """Return the newest settings in a process's journal, or else on its tape; None without both."""
+    for event in reversed(list(_lines_with(folder / METRICS, b'"settings"'))):
+        if event.get("kind") == "start":
+            return FolderSettings(event["settings"], event.get("recipe") or None)
+    for line in _lines_with(folder / TAPE, b'{"process"'):  # the first will do: a tape is long
+        return FolderSettings(line["process"]["configuration"])
+    return None
+
+
+def _lines_with(path: Path, part: bytes) -> Iterator[dict[str, Any]]:
+    """Yield the lines of a JSON Lines file that contain `part`, as far as they can be read."""
+    with suppress(OSError), path.open("rb") as file:
+        for line in file:
+            if part in line:
+                with suppress(ValueError):
+                    yield json.loads(line)
+
+
+def restart_warning(
+    home: Path, run_id: str, configuration: Mapping[str, Any], *, option: str
+) -> str | None:
+    """Return a warning if a run begins at round 0 beside checkpoints of the same settings.
+
+    Args:
+        home: where its processes make their folders. With "{run}" in it, each run has a folder of
+            its own, and those beside it are searched.
+        option: how the user names that folder, with {} for it.
+    """
+    found = [
+        earlier
+        for run in _run_folders(home)
+        if (earlier := _earlier_run(run, run_id, configuration)) is not None
+    ]
+    if not found:
+        return None
+    _, run, what = max(found)
+    more = f" ({len(found) - 1} older runs beside it have some too)" if len(found) > 1 else ""
+    return (
+        f"this run starts from round 0, but {run} has {what}{more}. To go on from them, stop all "
+        f"processes, and start them again: the coordinator with a new --store, and the others with "
+        f"{option.format(run)} and the indices that they had"
+    )
+
+
+def _run_folders(home: Path) -> list[Path]:
+    parts = home.parts
+    first = next((index for index, part in enumerate(parts) if "{run}" in part), None)
+    if first is None:
+        return [home]
+    pattern = "/".join("*" if "{run}" in part else part for part in parts[first:])
+    return sorted(Path(*parts[:first]).glob(pattern))
+
+
+def _earlier_run(
+    run: Path, run_id: str, configuration: Mapping[str, Any]
+) -> tuple[float, Path, str] | None:
+    """Return the time, the folder and a description of another run's checkpoints, if they fit."""
+    processes = [*sorted(run.glob("worker-*")), *sorted(run.glob("syncer-*"))]
+    saved = []
+    with suppress(OSError):  # of another user, or of a running run that has just removed one
+        for folder in processes:
+            merges = complete(folder, SyncerCheckpoints.stem)
+            for number, checkpoint in (complete(folder) or merges).items():
+                if number and read_label(checkpoint).get("run_id") != run_id:
+                    saved.append((0 if merges else number, checkpoint.stat().st_mtime, folder))
+    if not saved:
+        return None
+    rounds, time_s, _ = max(saved)
+    folders = dict.fromkeys(folder for _, _, folder in saved)
+    told = next(filter(None, map(settings_in, folders)), None)
+    if told is not None and _fixed(told.configuration) != _fixed(configuration):
+        return None
+    what = "checkpoints that may be" if told is None else "checkpoints"
+    return time_s, run, f"{what} of the same recipe" + (f", up to round {rounds}" if rounds else "")
+
+
+def _fixed(configuration: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that cannot change when a run goes on."""
+    train = {k: v for k, v in configuration["train"].items() if k not in ("rounds", "workers")}
+    return {name: configuration[name] for name in ("seed", "method", "task")} | {"train": train}

@@ -1,0 +1,95 @@
+"""The journal of a worker without a launcher: its rounds, for `gossamer report`."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.storage.totals import Book
+from gossamer.errors import UnknownVersion
+from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
+
+KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are told in people's words too
+
+
+class Journal:
+    """A worker's `metrics.jsonl`: a "round" event for each that it did, with the sums until then.
+
+    A worker that comes back goes on with the file. It is made at the first boundary: a process that
+    is refused leaves nothing.
+
+    Args:
+        root: the worker's folder.
+        about: the fields of the "start" event.
+        warn: called once while the file cannot be written; the rounds until then are missing.
+    """
+
+    def __init__(self, root: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
+        self.path = root / "metrics.jsonl"
+        self._about, self._warn = about, warn
+        self._book: Book | None = None
+        self._has_failed = False
+        self.earlier_loss: float | None = None
+        """The loss of the last round that earlier processes of this worker did."""
+
+    def hear(self, kind: str, fields: dict[str, Any]) -> None:
+        """Take note of an event of the worker's."""
+        try:
+            self._note(kind, fields)
+        except (OSError, ValueError) as error:  # the second: a line is damaged, or unknown
+            if not self._has_failed:
+                self._has_failed = True
+                self._warn(f"cannot write {self.path}: {error}; the run goes on without it")
+
+    def _note(self, kind: str, fields: dict[str, Any]) -> None:
+        if self._book is None:
+            if kind not in ("joined", "boundary"):  # it has no state yet, and may never have
+                return
+            rounds = [event for event in self._reopened() if event["kind"] == "round"]
+            self.earlier_loss = rounds[-1].get("train_loss") if rounds else None
+            self._write("start", self._about)
+            self._book = Book(1, rounds[-1] if rounds else None)
+        if kind in KEPT:
+            self._write(kind, {"time_s": self._book.time_s(time.monotonic()), **fields})
+        if kind == "joined":  # what the others did without it is none of its rounds
+            self._book.rounds_told = max(self._book.rounds_told, fields["round"])
+        if kind == "boundary":
+            now_s = time.monotonic()
+            self._book.boundary(0, fields, now_s)
+            if (activity := fields.get("activity")) is not None:
+                about = {"worker": self._about["worker"], "round": fields["round"]}
+                self._write("activity", {**about, "time_s": self._book.time_s(now_s), **activity})
+            for event in self._book.complete([0], now_s):
+                self._write("round", event)
+
+    def _reopened(self) -> list[dict[str, Any]]:
+        """Return the events of earlier sessions; a last line that a kill has torn is cut off."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        if not self.path.is_file():
+            return []
+        text = self.path.read_text(encoding="utf-8", errors="replace")
+        whole, _, torn = text.rpartition("\n")
+        events = [json.loads(line) for line in whole.split("\n") if line]
+        for event in events:
+            if event.get("schema_version") not in (None, SCHEMA_VERSION):
+                raise UnknownVersion.of(self.path, event["schema_version"], [SCHEMA_VERSION])
+        if torn:
+            write_atomically(self.path, whole + "\n" if whole else "")
+        return events
+
+    def _write(self, kind: str, fields: dict[str, Any]) -> None:
+        text = to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **fields}) + "\n"
+        size = self.path.stat().st_size if self.path.exists() else 0
+        try:
+            with self.path.open("a", encoding="utf-8") as file:
+                file.write(text)
+        except OSError:  # the disk is full, and may have taken a part of the line
+            with suppress(OSError):
+                os.truncate(self.path, size)
+            raise
+        self._has_failed = False

@@ -1,0 +1,300 @@
+"""Copies a process's files to a URL, for machines that lose their disk when they stop."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import NamedTuple
+
+from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.checkpoint_folders import (
+    STATE,
+    appear,
+    check_version,
+    complete,
+    partial_of,
+    read_sealed,
+    remove,
+)
+from gossamer.utils.urls import HIDDEN, split_query, without_secrets
+
+TOLD_EVERY_S = 30.0  # between warnings while a process waits for its copies
+LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
+METRICS = "metrics.jsonl"
+
+
+class Home(NamedTuple):
+    """A process's folder, and the URL that its files are copied to."""
+
+    folder: Path
+    url: str | None = None
+
+    @classmethod
+    def of(cls, given: Path | str) -> Home:
+        """Return the home for a folder or URL that a user has given.
+
+        Files for s3://bucket/run are written to runs/s3/bucket/run first. Raises `ConfigError` if
+        no installed package can write to the URL.
+        """
+        if "://" not in str(given):
+            return cls(Path(given))
+        shown, _ = split_query(UrlStore(str(given)).shown)
+        scheme, _, place = re.sub(f":?{re.escape(HIDDEN)}", "", shown).partition("://")
+        parts = [re.sub(r"[^\w.={}+-]", "-", part) for part in place.lstrip("@").split("/")]
+        return cls(Path("runs", scheme, *(part for part in parts if part.strip("."))), str(given))
+
+    def below(self, name: str, *, run_id: str) -> Home:
+        """Return a folder in it; "{run}" stands for the beginning of the run's id."""
+        folder = Path(str(self.folder).replace("{run}", run_id[:8])) / name
+        if self.url is None:
+            return Home(folder)
+        place, query = split_query(self.url.replace("{run}", run_id[:8]))
+        return Home(folder, f"{place.rstrip('/')}/{name}{query}")
+
+    def __repr__(self) -> str:
+        return f"Home({self.folder!r}, {self.url and without_secrets(self.url)!r})"
+
+
+class UrlCopy:
+    """Copies a process's folder to a URL in a separate thread, and fetches checkpoints from there.
+
+    The URL has the two newest checkpoints, whose `state.json` is written last, and the other files
+    of the folder. If a copy fails, `warn` is called, and the next copy tries again. Each copy
+    removes what killed ones have left.
+
+    Args:
+        home: the folder and the URL.
+        stem: the beginning of the checkpoints' names.
+        warn: called with the text of each error, in the thread.
+    """
+
+    def __init__(self, home: Home, *, stem: str, warn: Callable[[str], None]) -> None:
+        assert home.url is not None
+        self._folder, self._stem, self._warn = home.folder, stem, warn
+        self._store = UrlStore(home.url)
+        self.url = self._store.shown
+        self._may_have_uploads = True  # unfinished ones, of a killed process or a failed copy
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer-copies")
+        self._held = home.folder / ".copying"
+        self._next: Future[None] | None = None
+        self._withdrawn: tuple[str, ...] = ()
+        self._copied: dict[str, tuple[int, int]] = {}  # size and time of each file then
+
+    # ------------------------------------------------------------------------------------- to it
+
+    def push(self) -> None:
+        """Start copying the folder as it is now, and return at once."""
+        waits = self._next is not None and not (self._next.running() or self._next.done())
+        if not waits:  # a copy that has not started yet will include the new files
+            self._next = self._thread.submit(self._store.attempt, self._copy)
+            self._next.add_done_callback(self._look)
+
+    def withdraw(self, names: Sequence[str]) -> None:
+        """Start a copy as `push` does, after which these files or folders are not at the URL."""
+        self._withdrawn = tuple(names)
+        self.push()
+
+    async def settle(self) -> None:
+        """Wait until all that was pushed is there, or the last copy has failed repeatedly."""
+        ended = asyncio.get_running_loop().run_in_executor(None, self._finish)
+        while not (await asyncio.wait([ended], timeout=TOLD_EVERY_S))[0]:
+            self._warn(f"still copying to {self.url}; this process ends when that is done")
+
+    def _finish(self) -> None:
+        """Wait for the last copy. No later one makes up for it, so a failed one is repeated."""
+        for pause_s in LAST_PAUSES_S:
+            if self._next is None or self._next.exception() is None:
+                break
+            time.sleep(pause_s)
+            self.push()
+        self._thread.shutdown()
+
+    def _look(self, copied: Future[None]) -> None:
+        error = copied.exception()
+        if error is not None:
+            self._warn(
+                f"cannot copy to {self.url} ({self._store.describe(error)}); the run goes on, "
+                f"and {self._folder} has everything"
+            )
+
+    def _copy(self) -> None:
+        names = self._store.names()
+        if self._may_have_uploads:
+            self._abort_uploads()
+        self._may_have_uploads = True
+        here = complete(self._folder, self._stem)
+        if here:
+            self._copy_checkpoint(*list(here.items())[-1], names)
+            remove(self._held)
+        for name in self._withdrawn:
+            if name in names:
+                self._store.remove(name)
+        for path in self._others():
+            self._put(path, path.relative_to(self._folder).as_posix())
+        self._may_have_uploads = False
+
+    def _abort_uploads(self) -> None:
+        try:
+            self._store.abort_uploads()
+        except PermissionError as error:
+            self._warn(
+                f"cannot remove unfinished uploads at {self.url} ({self._store.describe(error)}); "
+                f"allow s3:ListBucketMultipartUploads and s3:AbortMultipartUpload, or give the "
+                f"bucket a lifecycle rule for them"
+            )
+
+    def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
+        """Copy a checkpoint, and remove all at the URL but this one and the one before it."""
+        held = None if self._is_copied(folder / STATE) else self._hold(folder)
+        if held is None:
+            return  # or it was replaced by a newer one, which is copied next
+        there = self._checkpoints(names)
+        for name in self._numbered(names).keys() - there.keys():
+            is_begun_here = any(copied.startswith(f"{name}/") for copied in self._copied)
+            if not (name == folder.name and is_begun_here):
+                self._remove(name)
+        if there.get(folder.name) == (held / STATE).read_bytes():
+            return  # it was fetched from there
+        if there.pop(folder.name, None) is not None:
+            self._remove(folder.name)  # its round was repeated
+        for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
+            self._put(path, f"{folder.name}/{path.name}")
+        others = {other: name for name, other in self._numbered(there).items()}
+        before = max((other for other in others if other < number), default=None)
+        for other, name in others.items():
+            if other != before:
+                self._remove(name)
+
+    def _hold(self, folder: Path) -> Path | None:
+        """Return links to a checkpoint's files, which may be deleted before they are copied."""
+        held = self._held
+        remove(held)
+        try:
+            shutil.copytree(folder, held, copy_function=os.link)
+        except OSError:  # no links on this disk
+            remove(held)
+            if not folder.exists():
+                return None
+            shutil.copytree(folder, held)
+        return held
+
+    def _remove(self, checkpoint: str) -> None:
+        self._copied = {n: a for n, a in self._copied.items() if n.split("/")[0] != checkpoint}
+        self._store.remove(f"{checkpoint}/{STATE}")  # incomplete from now on
+        self._store.remove(checkpoint)
+
+    def _others(self) -> Iterator[Path]:
+        """Yield the files that are not part of a checkpoint."""
+        for path in sorted(self._folder.rglob("*")):
+            parts = path.relative_to(self._folder).parts
+            is_checkpoint = parts[0].startswith((self._stem, "abandoned-"))
+            if path.is_file() and not is_checkpoint and not any(p.startswith(".") for p in parts):
+                yield path
+
+    def _is_copied(self, path: Path) -> bool:
+        return self._copied.get(path.relative_to(self._folder).as_posix()) == _about(path)
+
+    def _put(self, path: Path, name: str) -> None:
+        """Copy a file if it has changed since the last copy."""
+        about = _about(path)
+        if self._copied.get(name) != about:
+            self._store.put(path, name)
+            self._copied[name] = about
+
+    # ----------------------------------------------------------------------------------- from it
+
+    def bring_back(self, *, is_needed: bool, damaged: Container[int] = ()) -> None:
+        """Fetch the newest complete checkpoint if the folder has none or an older one.
+
+        Args:
+            damaged: numbers of checkpoints in the folder that count as missing.
+            is_needed: no other worker has the state of the run, which would otherwise start again.
+
+        Raises `CheckpointError` if the URL cannot be read although `is_needed`, and `ConfigError`
+        if its bucket does not exist or it has a checkpoint of an unknown version.
+        """
+        fetched = self._thread.submit(self._store.attempt, lambda: self._fetch(damaged))
+        while not wait([fetched], timeout=TOLD_EVERY_S).done:
+            self._warn(f"still reading {self.url}; this process joins the run when that is done")
+        error = fetched.exception()
+        if error is None:
+            return
+        if isinstance(error, ConfigError):
+            raise error
+        message = f"cannot read {self.url} ({self._store.describe(error)})"
+        if is_needed:
+            raise CheckpointError(
+                f"{message}, and without its checkpoints the run might start again from the "
+                f"beginning; try again, or choose another URL"
+            )
+        self._warn(message)
+
+    def _fetch(self, damaged: Container[int]) -> None:
+        names = self._store.names()
+        there = self._checkpoints(names)
+        metrics = self._folder / METRICS
+        if METRICS in names and not metrics.is_file():
+            self._store.get(METRICS, partial_of(metrics))
+            partial_of(metrics).rename(metrics)
+        found = complete(self._folder, self._stem).items()
+        here = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
+        ages = {_age(number, there[name]): name for name, number in self._numbered(there).items()}
+        for age in sorted(ages, reverse=True):
+            if (here and age <= max(here)) or self._fetch_checkpoint(ages[age]):
+                return
+
+    def _fetch_checkpoint(self, name: str) -> bool:
+        """Fetch a checkpoint, and return whether it is undamaged."""
+        aside = partial_of(self._folder / name)
+        remove(aside)
+        try:
+            for file in self._store.names(name):
+                self._store.get(f"{name}/{file}", aside / file)
+            read_sealed(aside)
+            appear(aside, self._folder / name)
+        except CheckpointError as error:
+            self._warn(f"{error}; so is its copy at {self.url}; trying an older checkpoint")
+            return False
+        finally:
+            remove(aside)
+        return True
+
+    def _numbered(self, names: Iterable[str]) -> dict[str, int]:
+        """Return the numbers of those names that checkpoints have."""
+        found = (re.fullmatch(rf"{re.escape(self._stem)}([0-9]+)", name) for name in names)
+        return {numbered[0]: int(numbered[1]) for numbered in found if numbered}
+
+    def _checkpoints(self, names: Iterable[str]) -> dict[str, bytes]:
+        """Return the `state.json` of each complete checkpoint among these names at the URL.
+
+        Raises `UnknownVersion` if another version of gossamer has written one.
+        """
+        states = {}
+        for name in self._numbered(names):
+            if STATE in self._store.names(name):
+                states[name] = self._store.read(f"{name}/{STATE}")
+                check_version(f"{self.url}/{name}", states[name], [SCHEMA_VERSION])
+        return states
+
+
+def _about(path: Path) -> tuple[int, int]:
+    """Return the size and the time of a file, which show whether it has changed."""
+    about = path.stat()
+    return about.st_size, about.st_mtime_ns
+
+
+def _age(number: int, state: bytes) -> tuple[int, int]:
+    """Return the sort key of a checkpoint: a new generation may start at an earlier round."""
+    try:
+        return int(json.loads(state)["generation"]), number
+    except (ValueError, KeyError, TypeError):  # damaged: `read_sealed` says so
+        return -1, number

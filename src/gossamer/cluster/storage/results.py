@@ -1,0 +1,64 @@
+"""The files that a process leaves in its folder when it has finished."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.files import to_json, write_atomically
+
+FINAL, SUMMARY = "final.safetensors", "summary.json"
+
+
+def write_summary(root: Path, summary: dict[str, Any]) -> None:
+    """Write `summary.json`, whole or not at all. Raises `OSError` where the disk is full."""
+    root.mkdir(parents=True, exist_ok=True)
+    write_atomically(root / SUMMARY, to_json(summary, indent=1))
+
+
+def read_summary(root: Path) -> dict[str, Any]:
+    """Return a process's `summary.json`; empty if it is missing or damaged."""
+    try:
+        summary = json.loads((root / SUMMARY).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return summary if isinstance(summary, dict) else {}
+
+
+def set_results_aside(root: Path | None, model: str, copies: UrlCopy | None) -> None:
+    """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
+    names = (model, FINAL, SUMMARY)
+    if root is not None:
+        aside = root / "superseded"
+        remove(aside)
+        aside.mkdir()
+        for name in names:
+            if (root / name).exists():
+                (root / name).rename(aside / name)
+    if copies is not None:
+        copies.withdraw(names)
+
+
+def write_final(root: Path, replica: Replica) -> None:
+    """Write `final.safetensors`, the worker's parameters and buffers after the last round.
+
+    Raises `OSError` where the disk is full or may not be written to; nothing half-written stays.
+    """
+    root.mkdir(parents=True, exist_ok=True)
+    path, aside = root / FINAL, root / ".final.partial"
+    tensors = {
+        "parameters": replica.parameters,
+        "buffers": replica.buffers,
+        "counters": replica.counters,
+    }
+    try:
+        write_tensors(aside, tensors)
+        aside.rename(path)
+    except OSError as error:
+        aside.unlink(missing_ok=True)
+        raise OSError(f"cannot write {path}: {error}") from None

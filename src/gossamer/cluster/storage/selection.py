@@ -1,0 +1,242 @@
+"""Selects the workers' files whose average is the model of a run.
+
+Folders keep what the run has left behind: results of workers that took no part in its later rounds,
+checkpoints from before it went back, and averages that the others have repeated. Exports and the
+launcher's final model all use the rule that stands here.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
+from gossamer.cluster.storage.results import FINAL, read_summary
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.members.seats import Seat, rounds_to_go_on_from
+from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class SavedModel:
+    """A worker's model on disk: its result, or that in a checkpoint.
+
+    Args:
+        path: the file with its vectors, or the folder that a program's model was saved to.
+        rounds: completed by then; None for a result without its summary.
+        generation: None where the files do not tell.
+        left_out: workers without which an average of that round was repeated.
+        failure: why the worker takes its result for spoilt.
+    """
+
+    worker: int
+    path: Path
+    rounds: int | None
+    is_final: bool = False
+    run_id: str | None = None
+    generation: int | None = None
+    left_out: tuple[int, ...] = ()
+    failure: str | None = None
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The models to average, all of one round.
+
+    Args:
+        rounds: None if the files do not tell.
+        is_final: the workers had finished the run.
+        paths: of each model, by worker.
+        left_out: why each other worker is not among them.
+    """
+
+    rounds: int | None
+    is_final: bool
+    paths: Mapping[int, Path]
+    left_out: Mapping[int, str] = field(default_factory=dict)
+
+    def used_line(self) -> str:
+        """Return which round and workers are used, in words."""
+        workers = f"worker{'s' * (len(self.paths) != 1)} {', '.join(map(str, self.paths))}"
+        if self.rounds is None:
+            return f"the results of {workers}, whose round is unknown without their summary.json"
+        state = "the end of the run" if self.is_final else "the run has not finished"
+        return f"round {self.rounds} ({state}), from {workers}"
+
+    def left_out_lines(self) -> list[str]:
+        """Return a line for each worker that is left out."""
+        return [f"worker {w} is left out: {why}" for w, why in sorted(self.left_out.items())]
+
+
+def worker_folders_of(run: Path) -> dict[int, Path]:
+    """Return the folders `worker-NNN` in a run's folder by index, or that folder if it is one."""
+    for paths in (sorted(run.glob("worker-*")), [run.resolve()]):
+        numbers = {path: path.name.removeprefix("worker-") for path in paths if path.is_dir()}
+        found = {int(n): p for p, n in numbers.items() if n != p.name and n.isdecimal()}
+        if found:
+            return found
+    return {}
+
+
+def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) -> Selection:
+    """Return the models in the workers' folders that make up the newest model of their run.
+
+    These are of the newest generation. If its newest round is the last of the run, they are the
+    results of the workers that finished it. Otherwise they are the checkpoints that a resumed run
+    would go on from. Damaged checkpoints are skipped with a warning.
+
+    Args:
+        result: the name of the trained model in a worker's folder.
+        run_id: of the run; None: the folders must all be of one.
+
+    Raises `ConfigError` if there is no model, or if there are several runs.
+    """
+    folders = worker_folders_of(run)
+    models = [m for worker, folder in folders.items() for m in _saved_in(folder, worker, result)]
+    if run_id is None:
+        models = _of_one_run(run, models)
+    verified: set[SavedModel] = set()  # membership tests only
+    while chosen := _choose([m for m in models if run_id is None or m.run_id in (run_id, None)]):
+        # Only now, as reading all checkpoints of a large model takes minutes.
+        damaged = [model for model in chosen if model not in verified and not _is_whole(model)]
+        if not damaged:
+            paths = {model.worker: model.path for model in chosen}
+            left_out = {
+                worker: _why_left_out([m for m in models if m.worker == worker], chosen)
+                for worker in folders
+                if worker not in paths
+            }
+            return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
+        verified.update(chosen)
+        models = [model for model in models if model not in damaged]
+    raise ConfigError(
+        f"{run} has no worker-NNN/{result}, and no checkpoint of a worker; if the workers ran on "
+        f"other machines, copy their folders to it"
+    )
+
+
+def read_label(checkpoint: Path) -> dict[str, Any]:
+    """Return a checkpoint's `state.json` without verifying anything; empty if it is unreadable."""
+    try:
+        label = json.loads((checkpoint / STATE).read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return label if isinstance(label, dict) else {}
+
+
+def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
+    """Return the checkpoints and the result in a worker's folder."""
+    checkpoints, models = complete(folder), []
+    check_versions(checkpoints.values(), [SCHEMA_VERSION])
+    for rounds, checkpoint in checkpoints.items():
+        label = read_label(checkpoint)
+        model = SavedModel(
+            worker,
+            checkpoint / WorkerCheckpoints.file,
+            rounds,
+            run_id=label.get("run_id"),
+            generation=label.get("generation", 0),
+            left_out=tuple(label.get("left_out", ())),
+        )
+        if label or _is_whole(model):  # which warns of the damage
+            models.append(model)
+    if (folder / result).exists():
+        summary = read_summary(folder)
+        own = [m.generation or 0 for m in models if m.run_id == summary.get("run_id")]
+        final = SavedModel(
+            worker,
+            folder / result,
+            summary.get("rounds_completed"),
+            is_final=True,
+            run_id=summary.get("run_id"),
+            generation=summary.get("generation", max(own, default=None)),  # older ones have none
+            left_out=tuple(summary.get("left_out", ())),
+            failure=summary.get("failure"),
+        )
+        models.append(final)
+    return models
+
+
+def _is_whole(model: SavedModel) -> bool:
+    """Return whether a checkpoint has its checksums, and warn if not. Results have none."""
+    try:
+        if not model.is_final:
+            read_sealed(model.path.parent)
+    except CheckpointError as error:
+        _log.warning("%s; this checkpoint is left out", error)
+        return False
+    return True
+
+
+def _of_one_run(run: Path, models: list[SavedModel]) -> list[SavedModel]:
+    """Return the models. Raises `ConfigError` if they are of several runs."""
+
+    def workers_by_run(models: Iterable[SavedModel]) -> dict[str, set[int]]:
+        found: dict[str, set[int]] = {}
+        for model in models:
+            if model.run_id is not None:
+                found.setdefault(model.run_id, set()).add(model.worker)
+        return found
+
+    if len(workers_by_run(models)) > 1:
+        models = [model for model in models if _is_whole(model)]  # the damage may be in an id
+    if len(runs := workers_by_run(models)) > 1:
+        each = "; ".join(
+            f"run {run_id[:8]} in {', '.join(f'worker-{w:03d}' for w in sorted(workers))}"
+            for run_id, workers in runs.items()
+        )
+        raise ConfigError(
+            f"{run} has files of {len(runs)} runs, which are not averaged: {each}; move those of "
+            f"the other runs away"
+        )
+    return models
+
+
+def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
+    """Return the models to average, by worker; none if there is none."""
+    known = [model for model in models if model.rounds is not None]
+    if not known:
+        return list(models)
+    newest = max(model.generation or 0 for model in known)
+    known = [model for model in known if model.generation in (newest, None)]
+    stale = {(model.rounds, worker) for model in known for worker in model.left_out}
+    known = [model for model in known if (model.rounds, model.worker) not in stale]
+    last = max((model.rounds or 0 for model in known), default=0)
+    if finals := [model for model in known if model.is_final and model.rounds == last]:
+        if all(model.failure for model in finals):
+            _log.warning("no worker has a sound result: %s", finals[0].failure)
+        return [model for model in finals if not model.failure] or finals
+    checkpoints = [model for model in known if not model.is_final]
+    seats = {model.worker: Seat(model.worker, "worker") for model in checkpoints}
+    for model in checkpoints:
+        seats[model.worker].checkpoint_rounds += (model.rounds or 0,)
+    rounds = rounds_to_go_on_from(seats.values(), num_rounds=last, in_step=True) or {}
+    return [model for model in checkpoints if rounds.get(model.worker) == model.rounds]
+
+
+def _why_left_out(own: Sequence[SavedModel], chosen: Sequence[SavedModel]) -> str:
+    """Return why none of a worker's models is among the chosen ones."""
+    used = chosen[0]
+    if not own:
+        return "its folder has no result and no whole checkpoint"
+    if all(used.run_id is not None and m.run_id not in (None, used.run_id) for m in own):
+        return "its files are of another run"
+    known = [model for model in own if model.rounds is not None]
+    if not known:
+        return "its result has no summary.json, which tells its round"
+    newest = max(known, key=lambda m: (m.generation or 0, m.rounds, m.is_final))
+    if newest.rounds != used.rounds:
+        return f"its newest model is of round {newest.rounds}"
+    if newest.failure:
+        return newest.failure
+    if newest.generation is not None and newest.generation < (used.generation or 0):
+        return "its model is from before the run went back to a checkpoint"
+    if any(newest.worker in model.left_out for model in chosen):
+        return "the others have repeated the last average without it"
+    return "it has not finished"

@@ -1,0 +1,110 @@
+"""Copies payloads between a process's device and host memory, beside the event loop.
+
+The copy of a large model's vector takes seconds. It is part of the transfer: the message is
+announced first and both ends go on giving signs of life, so that nobody times out meanwhile. The
+sender does not write to a payload until it is delivered, so it may be read late. Methods and tapes
+see nothing of this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.comm.context import Outgoing
+from gossamer.members.context import in_host_memory
+from gossamer.training.devices import Sideline, device_thread, to_device
+
+LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
+
+
+class Copy:
+    """A payload's copy, which begins when it is first asked for, and is dropped with this object.
+
+    Args:
+        begin: has a thread make it.
+    """
+
+    def __init__(self, begin: Callable[[], Future[Tensor]]) -> None:
+        self._begin = begin
+        self._made: asyncio.Future[Tensor] | None = None
+
+    @property
+    def has_begun(self) -> bool:
+        """Return whether it was asked for."""
+        return self._made is not None
+
+    async def made(self, period_s: float, meanwhile: Callable[[], Awaitable[None]]) -> Tensor:
+        """Return the copy; until it is made, call `meanwhile` after each period."""
+        if self._made is None:
+            work = self._begin()
+            weakref.finalize(self, work.cancel).atexit = False  # replaced letters must not queue up
+            self._made = asyncio.wrap_future(work)
+        while not (await asyncio.wait([self._made], timeout=period_s))[0]:
+            await meanwhile()
+        return self._made.result()
+
+
+class Copier:
+    """Makes the copies of one process, in a thread.
+
+    Args:
+        device: of the process's replica.
+        progress: counts the copies as the process's own work.
+    """
+
+    def __init__(self, device: torch.device, progress: ProcessProgress) -> None:
+        self._device, self._progress = device, progress
+        self._thread = device_thread(device, "copies")
+        self._sideline = Sideline(device)
+        self._outgoing = weakref.WeakValueDictionary[int, Copy]()  # by the payload's id
+        self._failure: Future[None] = Future()
+
+    def outgoing(self, message: Outgoing) -> Tensor | Copy:
+        """Return a message's payload in host memory, or what will give it there.
+
+        A payload that is sent to several peers at once is copied once.
+        """
+        if message.payload.numel() < LONG_PAYLOAD:
+            return in_host_memory(message).payload
+        copy = self._outgoing.get(id(message.payload))
+        if copy is None or copy.has_begun:  # the payload may have other values by now
+            copy = self._outgoing[id(message.payload)] = self._copy(
+                "copying a payload from its device", lambda: in_host_memory(message).payload
+            )
+        return copy
+
+    def incoming(self, payload: Tensor) -> Tensor | Copy:
+        """Return a payload that has come on the device, or what will give it there."""
+        work = partial(to_device, payload, self._device)
+        if payload.numel() < LONG_PAYLOAD or payload.device == self._device:
+            return work()
+        return self._copy("copying a payload to its device", work)
+
+    def _copy(self, reason: str, work: Callable[[], Tensor]) -> Copy:
+        def begin() -> Future[Tensor]:
+            done = self._thread.submit(self._progress.run, reason, self._sideline.work(work))
+            done.add_done_callback(self._note_failure)
+            return done
+
+        return Copy(begin)
+
+    def _note_failure(self, done: Future[Tensor]) -> None:
+        error = None if done.cancelled() else done.exception()
+        if error is not None and not self._failure.done():
+            self._failure.set_exception(error)
+
+    async def watch(self) -> None:
+        """Raise the error of a copy, such as a full device, which is no fault of a link."""
+        await asyncio.shield(asyncio.wrap_future(self._failure))
+
+    def close(self) -> None:
+        """Make no more copies."""
+        self._thread.shutdown(wait=False, cancel_futures=True)

@@ -1,0 +1,319 @@
+"""gRPC between workers: the real world's `Transport`.
+
+Each message is one stream to the receiver's server (`wire` has the frames). Control messages have a
+connection of their own, so that they never queue behind payload. What is received is bounded: a
+peer whose messages nobody takes is not read from, and gRPC's flow control holds it back.
+
+A worker knows its peers by their certificates. Without certificates everything stays on loopback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+import grpc
+from grpc import aio
+from torch import Tensor
+
+from gossamer.cluster.net.certs import Credentials, place_name, protected_address
+from gossamer.cluster.net.channels import new_server
+from gossamer.cluster.net.revocations import newer_editions
+from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.cluster.transport.inbox import Inbox
+from gossamer.cluster.transport.letters import LetterInbox, LetterOutbox
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.pacing import Line
+from gossamer.cluster.transport.receiver import Receiver
+from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
+from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
+from gossamer.cluster.transport.wire import ID_BYTES, NO_LIFE, Header
+from gossamer.comm.context import Outgoing
+from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.mailbox import Average
+from gossamer.comm.tags import Tag
+from gossamer.comm.transport import Transport
+from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
+
+_RPCS_MAX = 4096
+_STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
+_SERVER_STOP_S = 0.5
+
+
+class GrpcTransport(Transport, Mail):
+    """One worker's end of the message service; see `gossamer.comm.transport` for its rules.
+
+    Args:
+        worker: my index.
+        run_id: of the run; messages of another are refused.
+        listen: "host:port" to listen on; port 0 takes a free one.
+        credentials: who I am; None only where `listen` and all peers are on loopback.
+        limits: what others may ask of me.
+        rate: bytes per second each way, to play a thin line; None: as fast as it goes.
+        delay_s: one-way delay to play.
+        num_workers, num_syncers: of the run, see `place_name`.
+        copier: copies payloads from and to a device; None: they are in host memory.
+
+    Raises `ConfigError` where plain text would leave this machine. `start` first; everything is
+    called in the event loop's thread.
+    """
+
+    def __init__(
+        self,
+        worker: int,
+        run_id: str,
+        *,
+        listen: str,
+        credentials: Credentials | None,
+        limits: Limits | None = None,
+        rate: float | None = None,
+        delay_s: float = 0.0,
+        num_workers: int | None = None,
+        num_syncers: int | None = None,
+        copier: Copier | None = None,
+    ) -> None:
+        if (rate is not None and not rate > 0) or not delay_s >= 0:
+            raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
+        self._name_of = partial(place_name, num_workers=num_workers, num_syncers=num_syncers)
+        if credentials is not None and credentials.name != self._name_of(worker):
+            named = self._name_of(worker).replace("-", " ")
+            raise ConfigError(f"{named} was given the certificate of {credentials.name}")
+        self.worker, self.run_id = worker, run_id
+        self._listen, self._credentials = listen, credentials
+        protected_address(listen, credentials)
+        self._limits = limits or Limits()
+        self._copier = copier
+        self.counters = Counters()
+        self.life = os.urandom(ID_BYTES)
+        self.inbox = Inbox(worker, self._limits)
+        self.mailbox = LetterInbox(worker, self._limits)
+        self.letters = LetterOutbox(self._start_letter)
+        self._delay_s, self._up, self._down = delay_s, Line(rate), Line(rate)
+        self._peers: dict[int, Route] = {}
+        self._editions: dict[str, int] = {}
+        self._sendings: dict[Sending, None] = {}
+        self._background: dict[asyncio.Task[None], None] = {}
+        self._sender = Sender(
+            self._limits.keepalive, delay_s, self._up, self.counters, self._keep_until_done
+        )
+        self._server: aio.Server | None = None
+        self._lookout: asyncio.Task[None] | None = None
+        self._silent_since: dict[int, float] = {}  # wanted, and without a connection
+        self._sent_to: set[int] = set()  # by transfers that have ended since the last look
+        self._closed = False
+
+    # ------------------------------------------------------------------------------ start and end
+
+    async def start(self) -> str:
+        """Listen; returns the address, "host:port". Raises `ConfigError` where it is not free."""
+        check(self._server is None, "a transport is started once")
+        receiver = Receiver(
+            self.worker, self.run_id, self.life, self._limits, self.inbox, self.mailbox, self._down,
+            self._delay_s, self.counters, self._credentials is not None, self._name_of, self._peer,
+            self._copier,
+        )  # fmt: skip
+        handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+            MESSAGE: grpc.stream_stream_rpc_method_handler(receiver.message),
+            WITHDRAW: grpc.unary_unary_rpc_method_handler(receiver.withdraw),
+        }
+        limits = self._limits
+        server, address = new_server(
+            grpc.method_handlers_generic_handler(SERVICE, handlers),
+            self._listen, self._credentials, limits.keepalive, largest_bytes=FRAME_BYTES_MAX,
+            connections=limits.connections_max, streams=limits.streams_max + _STREAMS_SLACK,
+            calls=_RPCS_MAX, handshake_s=limits.header_timeout, carries_payload=True,
+        )  # fmt: skip
+        await server.start()
+        self._server = server
+        self._lookout = asyncio.get_running_loop().create_task(self._look_out())
+        return address
+
+    async def close(self, grace_s: float) -> None:
+        """Let what is on its way arrive, for at most `grace_s`; then end everything.
+
+        Nobody waits for letters.
+        """
+        self._closed = True
+        self.letters.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                await self.settled()
+        for sending in [s for s in self._sendings if not s.is_done]:
+            sending.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
+        await self.settled()
+        self.inbox.close()
+        self.mailbox.close()
+        if self._lookout is not None:
+            self._lookout.cancel()
+            await asyncio.wait([self._lookout])
+        if self._background:
+            await asyncio.wait(list(self._background), timeout=_SERVER_STOP_S)
+        for task in list(self._background):
+            task.cancel()
+        for peer in self._peers.values():
+            await peer.close()
+        if self._server is not None:
+            await self._server.stop(_SERVER_STOP_S)
+
+    async def _look_out(self) -> None:
+        """Fail what is awaited from workers that there is no connection to.
+
+        The other end of a broken link hears no failure of a message that never began to come. But
+        its own connection to the sender breaks as well, and does not come back.
+        """
+        loop, keepalive_s = asyncio.get_running_loop(), self._limits.keepalive
+        while True:
+            await asyncio.sleep(keepalive_s / 8)
+            sent_to = {s.header.receiver for s in self._sendings if not s.is_done}
+            sent_to |= {worker for worker in self._sent_to if not self.inbox.is_lost(worker)}
+            self._sent_to.clear()
+            for worker in sorted({*self.inbox.awaited, *sent_to, *self._silent_since}):
+                if self._peer(worker).is_connected():
+                    self._silent_since.pop(worker, None)
+                    continue
+                self._silent_since.setdefault(worker, loop.time())
+            for worker in self.unreached:
+                self.inbox.cut_off(worker, loop.time() - keepalive_s)
+
+    @property
+    def unreached(self) -> tuple[int, ...]:
+        """Workers that something was to be exchanged with, and that no connection leads to."""
+        until = asyncio.get_running_loop().time() - self._limits.keepalive / 4
+        return tuple(worker for worker, since in self._silent_since.items() if since <= until)
+
+    async def settled(self) -> None:
+        """Wait until all that was sent has arrived or has failed."""
+        for sending in list(self._sendings):
+            await sending.settled()
+
+    def set_peer(self, worker: int, address: str) -> None:
+        """Take a worker's address, HOST:PORT. Raises `ConfigError` for plain text to elsewhere."""
+        protected_address(address, self._credentials)
+        peer = self._peer(worker)
+        peer.life = NO_LIFE
+        if peer.address != address:
+            peer.address = address
+            self._spawn(peer.close())
+
+    def revoke(self, editions: Mapping[str, int]) -> None:
+        """Exchange nothing more with certificates before these editions; see `revocations`."""
+        self._editions |= newer_editions(editions, self._editions)
+        for worker, peer in self._peers.items():
+            edition = self._editions.get(self._name_of(worker), 0)
+            if edition > peer.edition:
+                peer.edition = edition
+                self._spawn(peer.close())
+
+    # --------------------------------------------------------------------------- for the method
+
+    def dispatch(self, message: Outgoing) -> Sending:
+        header = self._header(message)
+        earlier = [s for s in self._sendings if s.precedes(header)]
+        route = self._peer(message.dst)
+        sending = Sending(header, self._payload(message), route, self._sender, after=earlier)
+        if self.inbox.is_lost(message.dst):
+            sending.abandon(PeerLost(f"worker {message.dst} is gone"))
+            return sending
+        self._sendings[sending] = None
+        sending.when_done(self._forget)
+        return sending
+
+    def _payload(self, message: Outgoing) -> Tensor | Copy:
+        return message.payload if self._copier is None else self._copier.outgoing(message)
+
+    def _header(self, message: Outgoing) -> Header:
+        check(not self._closed, "a transport that is closed sends nothing")
+        check(message.dst != self.worker, "a worker sends nothing to itself")
+        payload = message.payload
+        return Header(
+            run_id=self.run_id, sender=self.worker, receiver=message.dst, tag=message.tag,
+            dtype=payload.dtype, shape=tuple(payload.shape), traffic=message.traffic,
+            message_id=os.urandom(ID_BYTES), sender_life=self.life, note=message.note,
+        )  # fmt: skip
+
+    async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
+        return await self.inbox.recv(src, tag, timeout_s)
+
+    def averaging(self, average: Average) -> AbstractContextManager[None]:
+        """See `Mailbox.averaging`."""
+        return self.inbox.averaging(average)
+
+    def weight(self, message: Outgoing) -> int:
+        """Return the bytes of a message: nothing stands for anything larger."""
+        return message.num_bytes
+
+    def begin_round(self, round_index: int) -> None:
+        self.inbox.begin_round(round_index)
+
+    def peer_lost(self, worker: int) -> None:
+        self.inbox.peer_lost(worker)
+        self.mailbox.peer_lost(worker)
+        gone = PeerLost(f"worker {worker} is gone")
+        self.letters.abandon(gone, worker)
+        for sending in [s for s in self._sendings if s.header.receiver == worker]:
+            sending.abandon(gone)
+
+    def peer_back(self, worker: int) -> None:
+        """See `Transport.peer_back`; `set_peer` as well where it is elsewhere."""
+        self.inbox.peer_back(worker)
+        self.mailbox.peer_back(worker)
+        self._peer(worker).life = NO_LIFE
+
+    def peer_finished(self, worker: int) -> None:
+        """Note that a peer has finished; waits for more of its messages raise `OutOfSync`."""
+        self.inbox.peer_finished(worker)
+
+    def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
+        """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
+        self.inbox.forsake(is_forsaken, error)
+
+    def dispatch_letter(self, letter: Outgoing) -> None:
+        header = self._header(letter)
+        if not self.inbox.is_lost(letter.dst):
+            self.letters.post(header, self._payload(letter))
+
+    def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
+        return self.mailbox.poll(src, kind, part)
+
+    def arrived(self) -> tuple[tuple[int, str, int], ...]:
+        return self.mailbox.arrived()
+
+    async def mail(self, seen: int, timeout: float | None = None) -> int:
+        return await self.mailbox.mail(seen, timeout)
+
+    def tell(self) -> None:
+        """Wake the tasks that wait for letters, as a worker has joined or left."""
+        self.mailbox.tell()
+
+    def begin_letters(self) -> None:
+        """Forget letters of this process's part before: it takes part anew."""
+        self.mailbox.begin()
+        self.letters.abandon(LinkFailed(f"worker {self.worker} has begun anew"))
+
+    # ---------------------------------------------------------------------------------- its tasks
+
+    def _start_letter(self, header: Header, payload: Tensor | Copy) -> Sending:
+        return Sending(header, payload, self._peer(header.receiver), self._sender)
+
+    def _peer(self, worker: int) -> Route:
+        if worker not in self._peers:
+            name = self._name_of(worker)
+            self._peers[worker] = Route(worker, name, self._credentials, self._limits)
+            self._peers[worker].edition = self._editions.get(name, 0)
+        return self._peers[worker]
+
+    def _forget(self, sending: Sending) -> None:
+        self._sendings.pop(sending, None)
+        self._sent_to.add(sending.header.receiver)  # it fails as soon as the connection is lost
+
+    def _spawn(self, work: Any) -> None:
+        self._keep_until_done(asyncio.get_running_loop().create_task(work))
+
+    def _keep_until_done(self, task: asyncio.Task[None]) -> None:
+        self._background[task] = None
+        task.add_done_callback(lambda done: self._background.pop(done, None))

@@ -1,0 +1,227 @@
+"""Letters over gRPC: the mailbox of one process, and what it has on its way to others.
+
+See `gossamer.comm.letters` for the rules. On the wire a letter is a message whose header has a
+note; checks, chunks and checksum are the same. A stream that breaks takes what had come of its
+letter with it, and the sender begins anew for as long as it would try a message.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from torch import Tensor
+
+from gossamer.cluster.transport.copier import Copy
+from gossamer.cluster.transport.inbox import IncomingMessage, refusal_of
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.sender import Sending
+from gossamer.cluster.transport.wire import Header, Reason, Refused
+from gossamer.comm.letterbox import Letterbox, LetterKey
+from gossamer.comm.letters import Letter
+from gossamer.errors import CommError, LinkFailed, PeerLost, check
+
+Key = tuple[int, str, int]  # receiver, kind, part
+
+_KEYS_MAX = 4096  # kinds and parts of one sender
+_UNCONFIRMED_MAX = 4  # of one kind and part; one alone would cost each letter a round trip
+
+
+class LetterInbox(Letterbox):
+    """The letters of others to one process; fills entries as `Inbox` does."""
+
+    def __init__(self, worker: int, limits: Limits) -> None:
+        super().__init__()
+        self._worker, self._limits = worker, limits
+        self._coming: dict[bytes, IncomingMessage] = {}  # by the letter's id
+        self._lives: dict[int, tuple[bytes, bytes]] = {}  # of each sender: its present and last one
+        self._lost: set[int] = set()  # membership tests only
+        self.arrived_at_s = time.monotonic()  # the newest one, or the beginning
+        self._closing = False
+
+    # -------------------------------------------------------------------------- for the transport
+
+    def offer(self, header: Header) -> IncomingMessage:
+        """A letter wants to come. Raises `Refused`; one that has come already is "taken"."""
+        sender, tag = header.sender, header.tag
+        if self._closing:
+            raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
+        if sender in self._lost:
+            raise Refused(Reason.GONE, f"worker {self._worker} takes worker {sender} for gone")
+        self._check_life(header)
+        entry = IncomingMessage((sender, tag), header=header)
+        key = _key(entry)
+        had = self.newest_step(key)
+        if tag.step == had:
+            entry.state = "taken"
+            return entry
+        if tag.step < had:
+            raise self._late()
+        if (other := self._coming.get(header.message_id)) is not None:
+            self.fail(other, Refused(Reason.WITHDRAWN, f"worker {sender} sends it anew"))
+        if had < 0 and self.count_keys(sender) >= _KEYS_MAX:
+            raise Refused(Reason.CROWDED, f"too many kinds of letters from worker {sender}")
+        untaken = self.untaken_bytes(sender)
+        if untaken and untaken + header.num_bytes > self._limits.untaken_bytes:
+            raise Refused(Reason.CROWDED, f"too many untaken letters from worker {sender}")
+        self._coming[header.message_id] = entry
+        return entry
+
+    def _late(self) -> Refused:
+        return Refused(Reason.LATE, f"worker {self._worker} has a newer letter")
+
+    def _check_life(self, header: Header) -> None:
+        """Let a new process count from the beginning. Raises `Refused` for letters of the old."""
+        present, former = self._lives.get(header.sender, (b"", b""))
+        if header.sender_life not in (present, former):
+            self._lives[header.sender] = header.sender_life, present
+            self.count_anew(header.sender)
+        elif header.sender_life == former:
+            raise Refused(Reason.LIFE, f"worker {header.sender} has started again")
+
+    def untaken_bytes(self, sender: int) -> int:
+        """Bytes of a sender's letters that lie here, or are about to."""
+        arrived = sum(
+            letter.payload.nbytes for key, letter in self._letters.items() if key[0] == sender
+        )
+        return arrived + sum(
+            e.header.num_bytes for e in self._coming.values() if e.key[0] == sender
+        )
+
+    async def admit(self, entry: IncomingMessage, patience_s: float) -> bool:
+        """Make room for it."""
+        if entry.is_held:
+            try:
+                entry.allocate()
+            except Refused as refused:
+                self.fail(entry, refused)
+                raise
+        return True
+
+    def complete(self, entry: IncomingMessage) -> None:
+        """Take a letter that has arrived. Raises `Refused` where it is not wanted any more."""
+        if not entry.is_coming:
+            raise refusal_of(entry)
+        payload, key, header = entry.payload, _key(entry), entry.header
+        check(payload is not None, "a letter that has arrived has a payload")
+        assert payload is not None
+        self._forget(entry)
+        letter = Letter(key[0], header.tag.step, header.note or (), payload, header.sender_life)
+        if not self.put(key, letter):
+            raise self._late()
+        entry.state, entry.stop = "taken", None
+        self.arrived_at_s = time.monotonic()
+
+    def fail(self, entry: IncomingMessage, error: CommError) -> None:
+        """Note that a letter will not come."""
+        if not entry.is_coming:
+            return
+        self._forget(entry)
+        entry.state, entry.error = "failed", error
+        if (stop := entry.stop) is not None:
+            entry.stop = None
+            stop()
+
+    def broken(self, entry: IncomingMessage, patience_s: float) -> None:
+        """Note that a letter's stream broke: it will not come."""
+        entry.stop = None
+        self.fail(entry, LinkFailed(f"the connection from worker {entry.key[0]} broke"))
+
+    def withdraw(self, header: Header) -> bool:
+        """Letters end with their streams, and are not withdrawn."""
+        return False
+
+    def _forget(self, entry: IncomingMessage) -> None:
+        entry.payload = entry.raw = None
+        if self._coming.get(entry.header.message_id) is entry:
+            del self._coming[entry.header.message_id]
+
+    def peer_lost(self, worker: int) -> None:
+        """A process is gone; what had come of it stays."""
+        self._lost.add(worker)
+        for entry in [e for e in self._coming.values() if e.key[0] == worker]:
+            self.fail(entry, PeerLost(f"worker {worker} is gone"))
+        self.tell()
+
+    def peer_back(self, worker: int) -> None:
+        """Note that a peer is back, perhaps in the same process; it counts from the beginning."""
+        self._lost.discard(worker)
+        self.count_anew(worker)
+        self.tell()
+
+    def begin(self) -> None:
+        """Forget what has come: this process takes part anew, and that was for its part before."""
+        for entry in list(self._coming.values()):
+            self.fail(entry, Refused(Reason.LATE, f"worker {self._worker} has begun anew"))
+        self.clear()
+
+    def close(self) -> None:
+        """Refuse everything from now on."""
+        self._closing = True
+        closing = Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
+        for entry in list(self._coming.values()):
+            self.fail(entry, closing)
+
+
+class LetterOutbox:
+    """The letters of one process on their way to others.
+
+    Small ones (control) that have begun to leave are not taken back: they cost the line nothing,
+    and where they are posted faster than one can leave, none would ever arrive. The newest waits
+    until the one before it has left.
+
+    The newest also waits while the receiver has not confirmed several before it. Otherwise a busy
+    receiver would get a queue of outdated letters, and everything else would wait behind them.
+
+    Args:
+        start: begins a transfer.
+    """
+
+    def __init__(self, start: Callable[[Header, Tensor | Copy], Sending]) -> None:
+        self._start = start
+        self._sendings: dict[Sending, None] = {}
+        self._waiting: dict[Key, tuple[Header, Tensor | Copy]] = {}  # by receiver, kind, part
+
+    def post(self, header: Header, payload: Tensor | Copy) -> None:
+        """Send a letter, in place of an older one that has not left."""
+        address = _address(header)
+        self._waiting[address] = header, payload
+        if not header.goes_first:
+            for older in self._unconfirmed(address):
+                if not older.is_written:
+                    older.abandon(LinkFailed("a newer letter goes in its place"))
+        self._send_waiting(address)
+
+    def _unconfirmed(self, address: Key) -> list[Sending]:
+        return [s for s in self._sendings if _address(s.header) == address and not s.is_done]
+
+    def _send_waiting(self, address: Key) -> None:
+        """Begin the letter that waits, unless those before it still hold it back."""
+        before = self._unconfirmed(address)
+        is_free = len(before) < _UNCONFIRMED_MAX and all(s.is_written for s in before)
+        if is_free and address in self._waiting:
+            sending = self._start(*self._waiting.pop(address))
+            self._sendings[sending] = None
+            sending.when_written(lambda: self._send_waiting(address))
+            sending.when_done(self._forget)
+
+    def _forget(self, sending: Sending) -> None:
+        self._sendings.pop(sending, None)
+        self._send_waiting(_address(sending.header))
+
+    def abandon(self, error: CommError, dst: int | None = None) -> None:
+        """Give up what is on its way or waits to go, to one process or to all."""
+        for address in [a for a in self._waiting if dst in (None, a[0])]:
+            del self._waiting[address]
+        for sending in list(self._sendings):
+            if dst in (None, sending.header.receiver):
+                sending.abandon(error)
+
+
+def _key(entry: IncomingMessage) -> LetterKey:
+    sender, tag = entry.key
+    return sender, tag.kind, tag.part
+
+
+def _address(header: Header) -> Key:
+    return header.receiver, header.tag.kind, header.tag.part

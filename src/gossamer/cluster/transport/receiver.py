@@ -1,0 +1,338 @@
+"""The server's side of one message: check, wait for room, fill, decide."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import zlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+from grpc import aio
+from numpy.typing import NDArray
+from torch import Tensor
+
+from gossamer.cluster.net.channels import caller_of, common_name_of
+from gossamer.cluster.net.revocations import why_revoked
+from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, refusal_of
+from gossamer.cluster.transport.letters import LetterInbox
+from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.pacing import Line, Meter, Watchdog
+from gossamer.cluster.transport.route import Route
+from gossamer.cluster.transport.sender import (
+    RPC_ERRORS,
+    TAKEN,
+    WAITS,
+    WITHDRAWN,
+    Counters,
+    error_of,
+)
+from gossamer.cluster.transport.wire import (
+    CHUNK_BYTES_MAX,
+    NO_LIFE,
+    ORDINARY,
+    Header,
+    Reason,
+    Refused,
+    Reply,
+    check_trailer,
+    is_finite_chunk,
+    pack_reply,
+    parse_header,
+)
+
+_log = logging.getLogger(__name__)
+_PROGRESS_S = 0.2  # how often a sender hears of progress; also each time that it has doubled
+_WARNINGS_MAX = 1000  # different ones in a process's life
+_STREAMS_SLACK = 64
+
+Context = aio.ServicerContext[bytes, bytes]
+Box = Inbox | LetterInbox
+
+
+class _Stream:
+    """The task that serves one message, which the inbox may end."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.task = task
+        self.stopped = self._is_opening = False
+
+    def stop(self) -> None:
+        self.stopped = True
+        if not self._is_opening:
+            self.task.cancel()
+
+    async def open(self, first_reply: Awaitable[None]) -> None:
+        """Write a reply that may be the first: if that is cancelled, gRPC repeats its headers."""
+        self._is_opening = True
+        try:
+            await first_reply
+        finally:
+            self._is_opening = False
+        if self.stopped:
+            self.task.cancel()
+            await asyncio.sleep(0)
+
+
+@dataclass(eq=False)
+class Receiver:
+    """Serves the messages that others send to one worker.
+
+    Args:
+        name_of: gives the name in a worker's certificate.
+        route_to: gives the way to a worker.
+        copier: puts payloads on the worker's device; None: they stay in host memory.
+    """
+
+    worker: int
+    run_id: str
+    life: bytes
+    limits: Limits
+    inbox: Box
+    mailbox: Box
+    line: Line
+    delay_s: float
+    counters: Counters
+    secure: bool
+    name_of: Callable[[int], str]
+    route_to: Callable[[int], Route]
+    copier: Copier | None = None
+    # Payload by connection, while it has streams: a header may wait behind it.
+    _connections: WeakValueDictionary[str, Meter] = field(default_factory=WeakValueDictionary)
+    _streams: dict[int, int] = field(default_factory=dict)  # by sender
+    _warned: set[tuple[Reason, str]] = field(default_factory=set)  # membership tests only
+
+    # ------------------------------------------------------------------------------------- streams
+
+    async def message(self, _: Any, context: Context) -> None:
+        """The handler of one message's stream."""
+        stream = _Stream()
+        entry: IncomingMessage | None = None
+        sender, box = -1, self.inbox
+        connection = self._connections.setdefault(context.peer(), Meter())
+        try:
+            try:
+                header = await self._header(context, connection)
+                sender = header.sender
+                self._streams[sender] = self._streams.get(sender, 0) + 1
+                if self._streams[sender] > 2 * (self.limits.streams_max + _STREAMS_SLACK):
+                    raise Refused(Reason.CROWDED, "too many messages at a time")
+                box = self._box_of(header)
+                entry = box.offer(header)
+                if entry.is_coming:
+                    entry.stop = stream.stop
+                    await self._take(box, entry, context, stream)
+                await self._reply(context, Reply("accepted"))
+            except Refused as refused:
+                await self._refuse(context, box, entry, stream, refused)
+            except asyncio.CancelledError:
+                if not stream.stopped or entry is None:
+                    raise
+                stream.task.uncancel()
+                if entry.error is not None:  # else the sender has opened another stream for it
+                    await self._refuse(context, box, entry, stream, refusal_of(entry))
+        except (asyncio.CancelledError, *RPC_ERRORS) as error:
+            if entry is not None and entry.stop == stream.stop:
+                box.broken(entry, self.limits.keepalive)
+            if isinstance(error, asyncio.CancelledError):
+                raise
+        finally:
+            if sender >= 0:
+                self._streams[sender] -= 1
+
+    async def withdraw(self, request: bytes, context: Context) -> bytes:
+        """The handler of a withdrawal."""
+        try:
+            header = self._checked(request, context)
+        except Refused as refused:
+            self._note(refused, context)
+            return WITHDRAWN
+        self.counters.bytes_received += len(request)
+        return TAKEN if self._box_of(header).withdraw(header) else WITHDRAWN
+
+    def _box_of(self, header: Header) -> Box:
+        return self.inbox if header.note is None else self.mailbox
+
+    async def _header(self, context: Context, connection: Meter) -> Header:
+        loop, patience_s = asyncio.get_running_loop(), self.limits.header_timeout
+        try:
+            async with asyncio.timeout(None) as timeout:
+                dog = Watchdog(
+                    patience_s,
+                    lambda: timeout.reschedule(loop.time()),
+                    lambda _: loop.time() - connection.moved_at < patience_s,
+                )
+                try:
+                    frame = await context.read()
+                finally:
+                    dog.stop()
+        except TimeoutError:
+            raise Refused(Reason.SLOW, "no header in time") from None
+        if not isinstance(frame, bytes):
+            if context.cancelled():
+                raise Refused(Reason.WITHDRAWN, "its sender gave it up before it was sent")
+            raise Refused(Reason.TRUNCATED, "the stream ended before its header")
+        self.counters.bytes_received += len(frame)
+        return self._checked(frame, context)
+
+    def _checked(self, frame: bytes, context: Context) -> Header:
+        """A header that may be served. Raises `Refused`."""
+        header = parse_header(frame)
+        if header.run_id != self.run_id:
+            raise Refused(
+                Reason.RUN, f"run {header.run_id!r} meets run {self.run_id!r}; one of them is old"
+            )
+        name = common_name_of(context)
+        if self.secure and name != self.name_of(header.sender):
+            raise Refused(Reason.IDENTITY, f"{name!r} sent as worker {header.sender}")
+        caller = caller_of(context)
+        if caller is not None and caller.edition < self.route_to(header.sender).edition:
+            raise Refused(Reason.IDENTITY, why_revoked(name))
+        if header.receiver != self.worker or header.sender == self.worker:
+            raise Refused(
+                Reason.IDENTITY,
+                f"a message from worker {header.sender} to worker {header.receiver} reached "
+                f"worker {self.worker}; are the addresses right?",
+            )
+        if header.num_bytes > self.limits.payload_max:
+            raise Refused(
+                Reason.SIZE,
+                f"{header.num_bytes} bytes; at most {self.limits.payload_max:.0f} are taken",
+            )
+        if header.receiver_life not in (NO_LIFE, self.life):
+            raise Refused(Reason.LIFE, f"worker {self.worker} has started again")
+        return header
+
+    async def _take(
+        self, box: Box, entry: IncomingMessage, context: Context, stream: _Stream
+    ) -> None:
+        """Receive the rest of a payload and hand it over."""
+        patience_s = 0.0  # who must wait hears of it at once: others can be sent meanwhile
+        while not await box.admit(entry, patience_s):
+            await stream.open(self._reply(context, Reply("progress", entry.received)))
+            patience_s = self.limits.keepalive / 4
+        if entry.error is not None:
+            raise refusal_of(entry)
+        await stream.open(self._reply(context, Reply("go", entry.received, self.life)))
+        stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
+        route = self.route_to(entry.header.sender)
+        route.answers()  # connects, so that the answer is known if this transfer stalls
+        dog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
+        try:
+            await self._fill(entry, context, dog)
+            while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
+                dog.feed()
+        finally:
+            dog.stop()
+        if not isinstance(trailer, bytes):
+            raise Refused(Reason.TRUNCATED, "the stream ended before its checksum")
+        self.counters.bytes_received += len(trailer)
+        check_trailer(trailer, entry.checksum)
+        await asyncio.sleep(self.delay_s)
+        if self.copier is not None and entry.payload is not None:
+            await self._place(entry, self.copier.incoming(entry.payload), context)
+        box.complete(entry)
+        self.counters.taken_in += 1
+
+    async def _place(self, entry: IncomingMessage, copy: Tensor | Copy, context: Context) -> None:
+        """Replace a payload by its copy on the device; its sender waits for the verdict."""
+        if isinstance(copy, Copy):
+            sign = Reply("progress", entry.received)
+            copy = await copy.made(self.limits.keepalive / 4, lambda: self._reply(context, sign))
+        if entry.is_coming:
+            entry.payload = copy
+
+    async def _fill(self, entry: IncomingMessage, context: Context, dog: Watchdog) -> None:
+        """Chunks into the payload's memory."""
+        raw = entry.raw
+        assert raw is not None
+        memory = raw.numpy()
+        loop = asyncio.get_running_loop()
+        told_at, told_bytes = float("-inf"), 0
+        meters = [self._connections.setdefault(context.peer(), Meter())]
+        if not entry.header.goes_first:
+            meters.append(self.route_to(entry.header.sender).received)
+        while entry.received < entry.header.num_bytes:
+            chunk = await context.read()
+            if not isinstance(chunk, bytes):
+                raise Refused(
+                    Reason.TRUNCATED, f"{entry.received} of {entry.header.num_bytes} bytes"
+                )
+            if chunk != WAITS:
+                await self._put(entry, raw, memory, chunk)
+            dog.feed()
+            for meter in meters:
+                meter.add(len(chunk), loop.time())
+            if loop.time() - told_at >= _PROGRESS_S or entry.received > 2 * told_bytes:
+                told_at, told_bytes = loop.time(), entry.received
+                await self._reply(context, Reply("progress", entry.received))
+
+    async def _put(
+        self, entry: IncomingMessage, raw: Tensor, memory: NDArray[np.uint8], chunk: bytes
+    ) -> None:
+        """Check a chunk, and write it to its place."""
+        start, end = entry.received, entry.received + len(chunk)
+        if len(chunk) > CHUNK_BYTES_MAX or end > entry.header.num_bytes:
+            raise Refused(Reason.SIZE, f"a chunk of {len(chunk)} bytes at {start}")
+        memory[start:end] = np.frombuffer(chunk, np.uint8)
+        if entry.header.traffic.is_checked and not is_finite_chunk(
+            raw, start, end, entry.header.dtype
+        ):
+            raise Refused(Reason.NOT_FINITE, "the payload holds NaN or infinity")
+        entry.checksum = zlib.crc32(chunk, entry.checksum)
+        entry.received = end
+        self.counters.bytes_received += len(chunk)
+        loop = asyncio.get_running_loop()
+        if (wait_s := self.line.receive(len(chunk), loop.time()) - loop.time()) > 0:
+            await asyncio.sleep(wait_s)
+
+    # ------------------------------------------------------------------------------------- answers
+
+    async def _reply(self, context: Context, reply: Reply) -> None:
+        frame = pack_reply(reply)
+        self.counters.bytes_sent += len(frame)
+        await context.write(frame)
+
+    async def _refuse(
+        self,
+        context: Context,
+        box: Box,
+        entry: IncomingMessage | None,
+        stream: _Stream,
+        refused: Refused,
+    ) -> None:
+        """Tell both ends, and whoever reads the log once."""
+        self._note(refused, context)
+        if entry is not None and entry.stop == stream.stop:
+            entry.stop = None
+            if refused.reason is Reason.TRUNCATED:  # so a connection that breaks looks as well
+                box.broken(entry, self.limits.keepalive)
+            else:
+                box.fail(entry, error_of(refused.reason, str(refused)))
+        await self._reply(context, Reply("refused", reason=refused.reason, text=str(refused)))
+        # A stream that ends while its sender writes shows there as an error and hides the verdict:
+        # give it a moment to read that and hang up.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.limits.keepalive / 4):
+                while isinstance(await context.read(), bytes):
+                    pass
+
+    def _note(self, refused: Refused, context: Context) -> None:
+        kind = refused.reason.name.lower()
+        self.counters.refused[kind] = self.counters.refused.get(kind, 0) + 1
+        if refused.reason in ORDINARY:
+            return
+        peer = common_name_of(context) or context.peer().rpartition(":")[0]
+        if (refused.reason, peer) not in self._warned and len(self._warned) < _WARNINGS_MAX:
+            self._warned.add((refused.reason, peer))
+            _log.warning(
+                "worker %d refused a message of %s: %s (%s; said once)",
+                self.worker, peer, refused, kind,
+            )  # fmt: skip

@@ -1,0 +1,301 @@
+"""A launched run whose workers are programs of the user's own: from its plan to the summary."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from pydantic import Field
+
+from gossamer.cluster.environment import Placement
+from gossamer.cluster.export import worker_folder
+from gossamer.cluster.storage.results import read_summary
+from gossamer.deployment import coordinator_of
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.program_recipe import SETTINGS, of_own_loops
+from gossamer.launch.programs import Program, SiteProgram
+from gossamer.launch.recipe_session import STORE, clear, first_round
+from gossamer.launch.resources import Needs, On, Places, places_of
+from gossamer.launch.session import Session, follow
+from gossamer.members.messages import Status
+from gossamer.recipe.loading import Recipe
+from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.run_folder import (
+    RunFolder,
+    claim_folder,
+    claim_next,
+    how_to_resume,
+    read_json_object,
+)
+from gossamer.settings import Settings
+from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
+from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
+
+PATIENCE_S = 10.0  # for programs that have done the last round, before it is said who is waited for
+
+
+class LaunchedProgram(Settings):
+    """The settings of a launched program, as `gossamer launch` was given them."""
+
+    words: tuple[str, ...] = Field(min_length=1, description="command line of each worker")
+    directory: Path = Field(description="working directory of the command")
+    method: str = Field(description="NAME or NAME:key=value,...")
+    workers: int = Field(ge=1, description="number of workers")
+    rounds: int = Field(ge=1, description="number of rounds")
+    changes: tuple[str, ...] = Field(default=(), description="further settings, each KEY=VALUE")
+    on: On = Field(
+        default="local", description="local: on this machine; ray: on the nodes of a Ray cluster"
+    )
+    cpus: int = Field(default=1, ge=1, description="CPUs that Ray reserves for each worker")
+    gpus: int | None = Field(
+        default=None, ge=0, description="GPUs of each worker; left out: all workers see all GPUs"
+    )
+
+    def resolved(self) -> tuple[Recipe, dict[str, Any]]:
+        """Return the run's recipe, and the configuration that all workers must share."""
+        return of_own_loops(
+            self.method, self.workers, self.rounds, self.changes,
+            allowed=(*SETTINGS, "cluster.restarts"), base=self.directory,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True)
+class ProgramPlan:
+    """A run to launch.
+
+    Args:
+        folder: the run's.
+        run_id: of the run to go on with; None: a new one.
+    """
+
+    asked: LaunchedProgram
+    folder: Path
+    run_id: str | None = None
+
+
+def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
+    """Make the folder of a run. Raises `ConfigError` where it cannot be.
+
+    Args:
+        given: fields of `LaunchedProgram`.
+        changes: KEY=VALUE of further settings.
+    """
+    missing = [f"--{name}" for name in ("method", "workers", "rounds") if name not in given]
+    if missing:
+        raise ConfigError(
+            f"a program needs {' and '.join(missing)} too, such as --method diloco:inner_steps=50 "
+            f"--workers 2 --rounds 20"
+        )
+    asked = LaunchedProgram(**given, changes=tuple(changes), directory=Path.cwd())
+    recipe, _ = asked.resolved()  # which refuses before anything is made
+    if out is None:
+        out = claim_next(recipe.method.name)
+    else:
+        claim_folder(out)
+    _write_about(out, asked)
+    return ProgramPlan(asked, out)
+
+
+def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) -> ProgramPlan:
+    """Return the plan to resume the run in a folder. Raises `ConfigError`; see `new_run`."""
+    if (folder / "summary.json").is_file():
+        raise ConfigError(f"the run in {str(folder)!r} has finished; nothing is left to do")
+    for name in ("method", "rounds"):
+        if name in given:
+            raise ConfigError(f"--{name}: a resumed run keeps its own; leave it out")
+    if other := [change for change in changes if not change.startswith("cluster.")]:
+        raise ConfigError(f"--set {other[0]}: only cluster.* can change in a resumed run")
+    if not (folder / PROGRAM_JSON).is_file():
+        RunFolder(folder).settings()  # which refuses a folder without a run
+        raise ConfigError(
+            f"the workers of {str(folder)!r} carry out a recipe, not a program; continue the run "
+            f"with: {how_to_resume(folder)}"
+        )
+    kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
+    asked = LaunchedProgram(**{**dict(kept), **given, "changes": (*kept.changes, *changes)})
+    start = first_round(folder, asked.workers, asked.rounds)
+    if start is None:
+        raise ConfigError(
+            f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
+            f"gave another folder to `gossamer.join`; launch them again in a new folder"
+        )
+    asked.resolved()  # which refuses before anything is changed, as does the lock
+    FolderLock(folder).release()
+    clear(folder)
+    _write_about(folder, asked)
+    return ProgramPlan(asked, folder, start[0])
+
+
+def _write_about(folder: Path, asked: LaunchedProgram) -> None:
+    write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
+
+
+def carry_out(plan: ProgramPlan) -> dict[str, Any]:
+    """Carry a run out; its summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+    asked, folder = plan.asked, plan.folder
+    recipe, _ = asked.resolved()
+    lock = FolderLock(folder)
+    try:
+        return follow(
+            f"{recipe.method.name}, {asked.workers} workers",
+            folder,
+            places_of(
+                asked.on, Needs(asked.workers, cpus=asked.cpus, gpus=asked.gpus),
+                recipe.cluster, folder,
+            ),
+            lambda places, view: ProgramSession(plan, places, view),
+        )  # fmt: skip
+    except ConfigError:
+        if not any(complete(worker) for worker in folder.glob("worker-*")):
+            _discard(folder)  # or the same --out would be refused the next time
+        raise
+    finally:
+        lock.release()
+
+
+def _discard(folder: Path) -> None:
+    """Remove what was written for a run that was refused, and nothing that its programs wrote."""
+    written = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", "worker-*/log.txt")
+    for pattern in (*written, LOCK, f"worker-*/{LOCK}"):
+        for file in folder.glob(pattern):
+            file.unlink()
+    for path in (*folder.glob("worker-*"), folder / "certs", folder):
+        if path.is_dir() and not any(path.iterdir()):
+            path.rmdir()
+
+
+class ProgramSession(Session):
+    """A session whose workers are programs that join by themselves."""
+
+    stopping = "stopping the programs (again: at once)"
+    too_late = "killed, as they did not end in time"
+
+    def __init__(self, plan: ProgramPlan, places: Places, view: ClusterView) -> None:
+        self._plan, (recipe, configuration) = plan, plan.asked.resolved()
+        settings = coordinator_of(
+            recipe,
+            configuration,
+            store=plan.folder / STORE,
+            listen=places.listen,
+            run_id=plan.run_id,
+        )
+        super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
+        self._method = recipe.method.name
+        self._began_s: float | None = None
+        self._ended_s: float | None = None
+        self._rounds_told = 0
+        self._gave_up = False
+
+    def _program(self, place: int, coordinator: str) -> Program:
+        folder = self._plan.folder.resolve()
+        placement = Placement(
+            coordinator=coordinator,
+            worker=place,
+            folder=folder,
+            certificates=self._where.certificates,
+        )
+        log, devices = worker_folder(folder, place) / "log.txt", self._where.devices(place)
+        return SiteProgram(
+            self._plan.asked.words, self._plan.asked.directory, placement, log, devices
+        )
+
+    def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Do nothing: the coordinator's store and the workers' own folders have it."""
+
+    def _hear_worker(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+        self._gave_up |= kind == "given_up"
+        if kind == "says":
+            self._view.say(f"{worker} | {fields['line']}")
+        else:
+            super()._hear_worker(worker, kind, fields)
+
+    def _time_s(self) -> float:
+        return 0.0 if self._began_s is None else time.monotonic() - self._began_s
+
+    async def _supervise(self) -> None:
+        await super()._supervise()
+        self._tell_rounds()
+
+    def _show(self) -> None:
+        super()._show()
+        self._tell_rounds()
+
+    def _let_end(self) -> None:
+        """End the programs that joined too late, and wait for the others."""
+        seats = self._coordinator.membership.seats
+        writing = {s.worker for s in seats if s.phase == "running"}  # their results
+        late = set(self._workers) - self._finished - writing
+        if self._ended_s is None:
+            self._ended_s = time.monotonic()
+            self._supervisor.end(late)
+        elif time.monotonic() - self._ended_s > PATIENCE_S:
+            self._ended_s = math.inf
+            self._supervisor.end(late, at_once=True)
+            if names := ", ".join(str(w) for w in self._supervisor.alive if w in self._finished):
+                self._view.say(f"the run is over; waiting for the program of worker {names} to end")
+
+    def _tell_rounds(self) -> None:
+        status = self._coordinator.status()
+        self._finished = {row.worker for row in status.workers if row.phase == "finished"}
+        figures = self._figures(status)
+        if self._began_s is None and figures["workers"]:
+            self._began_s = time.monotonic()
+        if figures["round"] > self._rounds_told:
+            self._rounds_told = figures["round"]
+            if not self._view.is_live:
+                self._view.say(round_line(figures, status.num_rounds))
+
+    def _figures(self, status: Status) -> dict[str, Any]:
+        """Return how far the run is, by those that take part in it."""
+        rows = [row for row in status.workers if row.phase in ("running", "finished")]
+        return {
+            "round": min((row.rounds_completed for row in rows), default=0),
+            "workers": len(rows),
+            "train_loss": _mean(row.loss for row in rows if row.loss is not None),
+            "utilization": _mean(row.utilization for row in rows) or 0.0,
+            "bytes_sent_total": sum(row.bytes_sent for row in status.workers),
+            "time_s": self._time_s(),
+        }
+
+    def _counts(self, status: Status, name: str) -> Iterable[int]:
+        """Yield a count of each worker; from its summary if it has one, as reports lag."""
+        for row in status.workers:
+            written = read_summary(worker_folder(self._plan.folder, row.worker))
+            yield max(getattr(row, name), written.get(name, 0))
+
+    def _give_up(self) -> None:
+        """Do nothing: the workers' checkpoints are there."""
+
+    async def _finish(self) -> dict[str, Any]:
+        status = self._coordinator.status()
+        if not self._finished:
+            why = f"they did {self._rounds_told} of {status.num_rounds} rounds"
+            if self._gave_up:
+                why = "they have died too often; see above, and worker-*/log.txt"
+            elif not status.workers:
+                why = "none has joined it: do they call `gossamer.join`, and without an address?"
+            raise RunFailed(f"the programs have ended before the run: {why}")
+        figures = self._figures(status)
+        summary = {
+            "method": self._method,
+            "world": "cluster",
+            "workers": status.num_workers,
+            "rounds": figures.pop("round"),
+            **{key: value for key, value in figures.items() if key != "workers"},
+            "retries": max(self._counts(status, "retries")),
+            "failed_exchanges": sum(self._counts(status, "failed_exchanges")),
+            "lost": self._losses,
+            "failure": status.failure or None,
+            "status": status.model_dump(mode="json"),
+        }
+        write_atomically(self._plan.folder / "summary.json", to_json(summary, indent=2) + "\n")
+        return summary
+
+
+def _mean(values: Iterable[float]) -> float | None:
+    known = list(values)
+    return sum(known) / len(known) if known else None

@@ -1,0 +1,121 @@
+"""Runs a program, and leaves nothing of it behind.
+
+    python -m gossamer.launch.reaper DIRECTORY PROGRAM [ARGUMENT ...]
+
+It ends when the program does, in the same way, and ends the program at once when the other end of
+its stdin is closed: that is how a launcher says so, and what its death looks like. Programs that
+start processes in sessions of their own, as torchrun does, leave them running when they are killed;
+on Linux the keeper inherits such processes, and kills them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+REFUSED = 2  # the exit code of a process that would be refused again
+PAUSE_S = 0.01  # between two looks at processes that are being killed
+
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
+
+
+def main(directory: str, *words: str) -> int:
+    """Run the program in the directory; its exit code."""
+    control = _process_control()
+    control(PR_SET_CHILD_SUBREAPER, 1)
+
+    def end_with_the_keeper() -> None:
+        control(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+    try:
+        child = subprocess.Popen(
+            words,
+            cwd=directory,
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+            preexec_fn=end_with_the_keeper,  # noqa: PLW1509  (there are no threads yet)
+        )
+    except OSError as error:
+        sys.stderr.write(f"error: cannot start {words[0]!r} in {directory}: {error}\n")
+        return REFUSED
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, lambda got, _: _send(child.pid, got))
+    threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True).start()
+    code = child.wait()
+    while rest := _kill_descendants(child.pid):
+        _bury(rest)
+        time.sleep(PAUSE_S)
+    return code
+
+
+def _process_control() -> Callable[[int, int], object]:
+    """Return Linux's `prctl`; elsewhere a function that does nothing."""
+    if sys.platform != "linux":
+        return lambda option, value: None
+    control = ctypes.CDLL(None).prctl
+    control.argtypes = [ctypes.c_int, ctypes.c_ulong]
+    return lambda option, value: control(option, int(value))
+
+
+def _wait_for_launcher(child: int) -> None:
+    while os.read(0, 4096):
+        pass
+    _kill_descendants(child)
+
+
+def _kill_descendants(child: int) -> list[int]:
+    """Kill all that this process has started, directly or not; return those that were there."""
+    if sys.platform != "linux":
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(child, signal.SIGKILL)
+        return []
+    found = descendants(os.getpid())
+    for pid in found:
+        _send(pid, signal.SIGKILL)
+    return found
+
+
+def descendants(root: int) -> list[int]:
+    """Return the processes below `root` on Linux, the nearest first."""
+    children: dict[int, list[int]] = {}
+    for status in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # it has ended in this moment
+            _, _, rest = status.read_text(errors="replace").rpartition(")")
+            children.setdefault(int(rest.split()[1]), []).append(int(status.parent.name))
+    found = [root]
+    for pid in found:
+        found += children.get(pid, [])
+    return found[1:]
+
+
+def _bury(pids: Sequence[int]) -> None:
+    """Take note that they have ended, as far as they are this process's own."""
+    for pid in pids:
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(pid, os.WNOHANG)
+
+
+def _send(pid: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def _end_like(code: int) -> None:
+    """End this process as another one has ended, whose exit code that is."""
+    if code < 0:  # by a signal, which the launcher shall see
+        if code != -signal.SIGKILL:
+            signal.signal(-code, signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    sys.exit(code)
+
+
+if __name__ == "__main__":
+    _end_like(main(*sys.argv[1:]))

@@ -1,0 +1,342 @@
+"""The launched run of a recipe, from its plan to the summary."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+
+from gossamer.cluster.export import Vectors, read_vectors, syncer_folder, worker_folder
+from gossamer.cluster.job import Job
+from gossamer.cluster.storage.results import FINAL
+from gossamer.cluster.storage.selection import select_models
+from gossamer.cluster.storage.totals import Book
+from gossamer.deployment import coordinator_of
+from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.launch.programs import Program, RecipeProgram
+from gossamer.launch.resources import Places
+from gossamer.launch.session import Session
+from gossamer.measure.replicas import average, measure_replicas, sha256_of
+from gossamer.members.messages import Role
+from gossamer.recipe.loading import Recipe
+from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.progress import sample_lines
+from gossamer.report.run_folder import RunFolder, check_folder_version
+from gossamer.training.devices import current_device, device_thread, find_device
+from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.memory import free_bytes
+from gossamer.utils.files import SCHEMA_VERSION
+from gossamer.utils.units import format_bytes
+
+R = TypeVar("R")
+
+STORE = "coordinator.sqlite"  # the coordinator's, in the run's folder
+
+
+@dataclass(frozen=True)
+class LaunchPlan:
+    """A run to launch.
+
+    Args:
+        recipe: of the cluster world, with everything decided.
+        run_id: of the run to go on with; None: a new one.
+        earlier: the last totals of an earlier session, from which these continue.
+    """
+
+    recipe: Recipe
+    job: Job
+    folder: RunFolder
+    run_id: str | None = None
+    earlier: Mapping[str, Any] | None = None
+
+
+class RecipeSession(Session):
+    """A session whose workers carry out a recipe, which is measured."""
+
+    def __init__(self, plan: LaunchPlan, places: Places, view: ClusterView) -> None:
+        self._plan, recipe = plan, plan.recipe
+        settings = coordinator_of(
+            recipe,
+            plan.job.configuration,
+            store=plan.folder.path / STORE,
+            listen=places.listen,
+            run_id=plan.run_id,
+        )
+        super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
+        self._num_rounds = recipe.train.rounds
+        self._book = Book(recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers)
+        self._measurer = Measurer(plan, view.say)
+        self._measuring: list[asyncio.Task[None]] = []
+        plan.folder.track(recipe)
+        self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
+        if self._saves_at_stop:
+            self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
+
+    def _program(self, place: int, coordinator: str) -> Program:
+        folder, num_workers = self._plan.folder.path.resolve(), len(self._workers)
+        role: Role = "worker" if place < num_workers else "syncer"
+        index = place if role == "worker" else place - num_workers
+        own = worker_folder(folder, index) if role == "worker" else syncer_folder(folder, index)
+        arguments = [str(folder / "config.toml"), "--join", coordinator, "--index", str(index)]
+        if self._where.certificates is not None:
+            arguments += ["--certs", str(self._where.certificates)]
+        return RecipeProgram(
+            role,
+            (*arguments, "--out", str(folder)),
+            own / "log.txt",
+            threads=self._plan.recipe.run.threads or 1,
+            devices=self._where.devices(place) if role == "worker" else None,
+        )
+
+    def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
+        self._plan.folder.record(kind, {"time_s": self._time_s(), **fields})
+
+    def _time_s(self) -> float:
+        return self._book.time_s(time.monotonic())
+
+    def _hear_worker(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+        now_s = time.monotonic()
+        if worker not in self._workers and kind in ("merged", "stopped", "end"):
+            self._book.told(worker, fields)
+            return
+        if kind == "boundary":
+            self._book.boundary(worker, fields, now_s)
+            if (activity := fields.get("activity")) is not None:
+                self._record("activity", {"worker": worker, "round": fields["round"], **activity})
+            self._tell_rounds()
+            return
+        if kind == "end":
+            completed = fields["rounds_completed"]
+            loss = fields["train_loss"]
+            self._finished.add(worker)
+            self._book.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
+            self._tell_rounds()
+            return
+        if kind == "started":
+            self._book.started(worker)
+        super()._hear_worker(worker, kind, fields)
+
+    def _tell_rounds(self) -> None:
+        seats = self._coordinator.membership.seats
+        workers = seats[: len(self._workers)]
+        taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
+        for event in self._book.complete(taking_part, time.monotonic()):
+            self._record("round", event)
+            if not self._view.is_live:
+                self._view.say(round_line(event, self._num_rounds))
+            due = self._plan.recipe.measure.due(event["round"], self._num_rounds)
+            if due and event["round"] < self._num_rounds and not self._stop.is_set():
+                work = self._measure(event, taking_part)
+                self._measuring.append(asyncio.get_running_loop().create_task(work))
+
+    async def _measure(self, event: Mapping[str, Any], workers: Sequence[int]) -> None:
+        """Evaluate a round from the workers' checkpoints of it, beside the run."""
+        about = {"round": event["round"], "time_s": event["time_s"]}
+        try:
+            fields = await self._measurer.of_round(event["round"], workers)
+        except CheckpointError as error:
+            self._record("not_measured", {**about, "reason": str(error)})
+            return
+        self._tell_measured({**about, **fields})
+
+    def _tell_measured(self, event: Mapping[str, Any]) -> None:
+        self._record("measure", event)
+        for line in sample_lines(event):
+            self._view.say(line)
+
+    def _give_up(self) -> None:
+        self._measurer.close()
+        self._record("stopped", self._book.standing(time.monotonic()))
+
+    def _final_vectors(self) -> list[Vectors]:
+        """Return the results that make up the run's model. Raises `RunFailed` without them."""
+        folder = self._plan.folder.path
+        paths = [worker_folder(folder, worker) / FINAL for worker in sorted(self._finished)]
+        if missing := [path for path in paths if not path.is_file()]:
+            raise RunFailed(
+                f"the workers have finished, but {missing[0]} is missing: on several machines "
+                f"--out must be a folder that all of them share"
+            )
+        selection = select_models(folder, run_id=self._coordinator.membership.run_id)
+        if not selection.is_final or selection.rounds != self._num_rounds:
+            raise RunFailed(f"the newest model in {folder} is that of {selection.used_line()}")
+        for line in selection.left_out_lines():
+            self._view.say(f"in the final model, {line}")
+        return [read_vectors(path) for path in selection.paths.values()]
+
+    async def _finish(self) -> dict[str, Any]:
+        """Measure what the workers have left, write everything, and return the summary."""
+        plan = self._plan
+        await asyncio.gather(*self._measuring)
+        if not self._finished:
+            raise RunFailed("no worker has finished; each one's log.txt says why")
+        vectors = self._final_vectors()
+        measured = await self._measurer.of(vectors)
+        engine = self._measurer.engine
+        book = self._book.summary()
+        rows = torch.stack([v[0] for v in vectors])
+        rounds = plan.folder.events("round")
+        self._tell_measured({"round": self._num_rounds, "time_s": book["time_s"], **measured})
+        summary: dict[str, Any] = {
+            "schema_version": SCHEMA_VERSION,
+            "method": plan.recipe.method.name,
+            "world": "cluster",
+            "workers": len(self._workers),
+            "rounds": self._num_rounds,
+            "inner_steps": plan.recipe.method.inner_steps,
+            "parameters": engine.layout.numel,
+            "unit": engine.unit,
+            "tokens": book["samples"] if engine.unit == "tokens" else None,
+            "train_loss": rounds[-1]["train_loss"] if rounds else None,
+            "worker_eval_losses": None,
+            **measured,
+            **book,
+            "lost": self._losses,
+            "failure": self._coordinator.status().failure or None,
+            "seed": plan.recipe.seed,
+            "trace_hash": None,  # time is real: no two runs have the same trace
+            "parameters_sha256": sha256_of(rows),
+        }
+        self._record("end", {"summary": summary})
+        averaged = self._measurer.averaged_state(vectors)
+        plan.folder.write_parameters(plan.recipe, rows, averaged)
+        plan.folder.export_model(engine.task, averaged)
+        plan.folder.write_summary(summary)
+        self._measurer.close()
+        return summary
+
+
+class Measurer:
+    """Evaluates the workers' models from their files, in a thread of its own.
+
+    It holds a model without gradient or moments. That is on the recipe's device, if this machine
+    has it and the workers leave room there, and otherwise on the CPU.
+
+    Args:
+        say: shows a line.
+    """
+
+    def __init__(self, plan: LaunchPlan, say: Callable[[str], None]) -> None:
+        self._plan, self._folder = plan, plan.folder.path
+        self._job, self._say = plan.job, say
+        self._thread = device_thread(torch.device("cpu"), "measuring")
+        self._engine: Engine | None = None
+
+    @property
+    def engine(self) -> Engine:
+        if self._engine is None:
+            self._engine = self._job.build_evaluator()
+        return self._engine
+
+    def _with_engine(self, work: Callable[[Engine], R]) -> R:
+        """Do work on the device; on the CPU from the first time that this is not possible."""
+        on_host = self._job.on_host()
+        if on_host is self._job:
+            with torch.device("cpu"):  # whatever default a task's module has set
+                return work(self.engine)
+        try:
+            device = find_device(self._job.training.device)
+            if self._engine is None:
+                _check_room(self._job, device)
+            with current_device(device):
+                return work(self.engine)
+        except (ConfigError, torch.OutOfMemoryError) as error:
+            self._say(f"the model is evaluated on the CPU: {str(error).partition('. ')[0]}")
+        finally:
+            torch.cuda.empty_cache()  # for the workers
+        self._job, self._engine = on_host, None
+        torch.cuda.empty_cache()
+        return self._with_engine(work)
+
+    async def of_round(self, rounds: int, workers: Sequence[int]) -> dict[str, Any]:
+        """Evaluate checkpoints. Raises `CheckpointError` where one is missing."""
+
+        def work() -> dict[str, Any]:
+            name = f"round-{rounds:06d}/worker.safetensors"
+            return self._evaluate(
+                [read_vectors(worker_folder(self._folder, w) / name) for w in workers]
+            )
+
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    async def of(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
+        """Loss of the averaged model, and how far the workers are apart."""
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._thread, self._evaluate, vectors)
+
+    def _evaluate(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
+        settings = self._plan.recipe.measure
+        return self._with_engine(lambda engine: measure_replicas(engine, vectors, settings))
+
+    def averaged_state(self, vectors: Sequence[Vectors]) -> dict[str, torch.Tensor]:
+        """Return the state dict of the averaged model, in host memory."""
+        return self._with_engine(lambda engine: engine.state_dict(*average(vectors)))
+
+    def close(self) -> None:
+        """Measure no more."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+def _check_room(job: Job, device: torch.device) -> None:
+    """Raise `ConfigError` unless the device has room for the model and a vector to evaluate."""
+    with torch.device("meta"):
+        layout = ParameterLayout.of(job.task.build())
+    free, needed = free_bytes(device)[device.type], 2 * layout.numel * layout.dtype.itemsize
+    if free is not None and free < needed:
+        raise ConfigError(
+            f"{device} has {format_bytes(free)} free, and it takes {format_bytes(needed)}"
+        )
+
+
+def first_round(
+    folder: Path, workers: int, num_rounds: int, syncers: int = 0
+) -> tuple[str, int] | None:
+    """Run id and completed rounds to go on from; None where no worker has a checkpoint.
+
+    Beside syncers each worker goes on from its own newest checkpoint: the latest of these.
+
+    Raises `ConfigError` where workers have checkpoints of a run, and a syncer those of another, and
+    where only the folders of further workers have its newest state.
+    """
+    from gossamer.cluster.coordinator.store import check_store_version
+    from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+    from gossamer.members.seats import Seat, check_none_left_behind, rounds_to_go_on_from
+
+    check_store_version(folder / STORE)  # `clear` removes it
+    for own in (*folder.glob("worker-*"), *folder.glob("syncer-*")):
+        check_folder_version(own)
+    places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
+    offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
+    seats = [
+        Seat(w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out)
+        for w, o in enumerate(offers)
+    ]
+    check_none_left_behind(
+        seats, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
+    )
+    rounds = rounds_to_go_on_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
+    run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
+    if rounds is None or not run_ids:
+        return None
+    for index in range(syncers):
+        own = syncer_folder(folder, index)
+        merged = SyncerCheckpoints(own).offer()
+        if merged.numbers and merged.run_id not in run_ids:  # the coordinator would refuse it
+            raise ConfigError(
+                f"{own} belongs to another run than the workers' folders; restore the right one"
+            )
+    return run_ids[0], max(rounds.values())
+
+
+def clear(folder: Path) -> None:
+    """Remove the coordinator's state and the results of finished workers from a stopped run."""
+    left = f"{STORE}*", "worker-*/final.safetensors"
+    for pattern in (*left, "worker-*/summary.json", "syncer-*/summary.json"):
+        for file in folder.glob(pattern):
+            file.unlink()

@@ -1,0 +1,128 @@
+"""The places of a launched run's processes: on this machine, or chosen by Ray."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from gossamer.cluster.net.addresses import is_loopback, join_address, split_address
+from gossamer.cluster.settings import ClusterSettings
+from gossamer.errors import ConfigError
+from gossamer.launch.supervisor import Programs, Starter, start_here
+
+On = Literal["local", "ray"]
+Devices = Callable[[int], str | None]
+
+
+@dataclass(frozen=True)
+class Needs:
+    """The resources that a run needs.
+
+    Args:
+        workers, syncers: how many of each.
+        cpus: that Ray reserves for each of them.
+        gpus: of each worker; None: all share what there is.
+        device: `train.device` of a recipe. Without `gpus`, Ray reserves the GPU that it names, and
+            on one machine "auto" and "cuda" take the GPUs in turn.
+    """
+
+    workers: int
+    syncers: int = 0
+    cpus: int = 1
+    gpus: int | None = None
+    device: str = "cpu"
+
+    def of(self, place: int) -> Mapping[str, int]:
+        """Return what Ray reserves for a place."""
+        gpus = self.gpus if place < self.workers else None
+        return {"CPU": self.cpus, **({"GPU": gpus} if gpus else {})}
+
+
+@dataclass(frozen=True)
+class Places:
+    """The machines of a run.
+
+    Args:
+        listen: where the coordinator listens, HOST:PORT.
+        certificates: their folder; None: plain text, on loopback only.
+        starter: makes the starter of the run's programs, from these and the coordinator's address.
+        devices: gives what a worker's CUDA_VISIBLE_DEVICES shall be; None: as it is.
+    """
+
+    listen: str
+    certificates: Path | None
+    starter: Callable[[Programs, str], Starter]
+    devices: Devices
+
+
+@contextmanager
+def places_of(on: On, needs: Needs, cluster: ClusterSettings, folder: Path) -> Iterator[Places]:
+    """Yield the machines for a run that keeps its files in `folder`. Raises `ConfigError`."""
+    certificates = None if cluster.certificates is None else Path(cluster.certificates)
+    if on == "local":
+        devices = _shared_out(needs)
+        yield Places(
+            cluster.coordinator,
+            certificates,
+            lambda programs, _: partial(start_here, programs),
+            devices,
+        )
+        return
+    from gossamer.launch.ray_backend import RayStarter, address_among, gpus_for, ray_cluster
+
+    with ray_cluster() as ray:
+        if needs.gpus is None:
+            needs = replace(needs, gpus=gpus_for(ray, needs.device, at_once=needs.workers))
+        listen, own = cluster.coordinator, address_among(ray)
+        if own is not None and is_loopback(split_address(listen)[0]):
+            if listen != ClusterSettings().coordinator:
+                raise ConfigError(
+                    f"cluster.coordinator: the nodes of the Ray cluster cannot reach {listen}; "
+                    f"leave it out, or name an address of this machine such as {own}:7700"
+                )
+            listen = join_address(own, 0)
+        if certificates is None and not is_loopback(split_address(listen)[0]):
+            certificates = _issued(folder / "certs", needs)
+
+        def starter(programs: Programs, coordinator: str) -> Starter:
+            return RayStarter(
+                ray,
+                programs,
+                needs=[needs.of(place) for place in range(needs.workers + needs.syncers)],
+                address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
+            ).start
+
+        yield Places(listen, certificates, starter, lambda place: None)
+
+
+def _issued(folder: Path, needs: Needs) -> Path:
+    """Return the folder with the certificates of a run, of which the missing ones are made."""
+    from gossamer.cluster.net.certs import issue
+
+    issue(folder, needs.workers, num_syncers=needs.syncers, extend=folder.is_dir())
+    return folder.resolve()
+
+
+def _shared_out(needs: Needs) -> Devices:
+    """Return which GPUs of this machine each worker sees. Raises `ConfigError` for too few."""
+    if needs.gpus is None and needs.device not in ("auto", "cuda"):
+        return lambda place: None
+    import torch
+
+    seen = os.environ.get("CUDA_VISIBLE_DEVICES")
+    numbers = range(torch.cuda.device_count())
+    devices = [str(n) for n in numbers] if seen is None else [d for d in seen.split(",") if d]
+    if needs.gpus is None:
+        return lambda place: devices[place % len(devices)] if len(devices) > 1 else None
+    each, wanted = needs.gpus, needs.gpus * needs.workers
+    if wanted > len(devices):
+        raise ConfigError(
+            f"--gpus {each}: {needs.workers} workers need {wanted}, and this machine has "
+            f"{len(devices)}; ask for fewer, or leave it out, and they share what there is"
+        )
+    return lambda place: ",".join(devices[place * each : (place + 1) * each])

@@ -1,0 +1,300 @@
+"""Starts worker processes, restarts those that die, and stops them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Literal, Protocol
+
+from gossamer.errors import ConfigError
+from gossamer.launch.programs import Program
+from gossamer.launch.reaper import REFUSED
+
+PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
+HEALTHY_S = 600.0  # a process that has run so long has all restarts again
+KILLED_S = 2.0  # time for a killed process to end
+CHUNK_BYTES = 2**16
+
+Tell = Callable[[int, str, dict[str, Any]], None]  # worker, kind, fields
+Programs = Callable[[int], Program]  # of a place: a worker's index, or after these a syncer's
+
+
+class StartedProcess(Protocol):
+    """One worker process."""
+
+    @property
+    def place(self) -> str:
+        """Return where it runs, for people."""
+
+    async def wait(self) -> int:
+        """Return its exit code when it has ended; negative: the signal that ended it."""
+
+    def stop(self) -> None:
+        """Ask it to end after the step that it is in."""
+
+    def kill(self) -> None:
+        """End it at once."""
+
+    def last_words(self) -> str:
+        """Return the last line that it wrote to stderr; empty if there is none."""
+
+
+Starter = Callable[[int, Tell], Awaitable[StartedProcess]]
+"""Starts the process at a place, whose events are told."""
+
+
+@dataclass
+class SupervisedWorker:
+    """The supervisor's record of one worker."""
+
+    state: Literal["starting", "alive", "pausing", "finished", "given up"] = "starting"
+    restarts: int = 0  # in a row
+    is_released: bool = False  # it was asked to end
+
+
+class Supervisor:
+    """Runs one process for each worker, and restarts those that die, until all have finished.
+
+    Args:
+        starter: how to start a process.
+        workers: indices.
+        restarts: how often in a row a worker that has died is started again.
+        tell: called with the workers' events, and with "started", "died" and "given_up".
+    """
+
+    def __init__(
+        self,
+        starter: Starter,
+        workers: Sequence[int],
+        *,
+        restarts: int,
+        tell: Tell,
+        pauses_s: Sequence[float] = PAUSES_S,
+    ) -> None:
+        self._starter, self._tell = starter, tell
+        self._restarts, self._pauses_s = restarts, pauses_s
+        self.lives = {worker: SupervisedWorker() for worker in workers}
+        self._processes: dict[int, StartedProcess] = {}
+        self._stopping = asyncio.Event()
+
+    async def run(self) -> None:
+        """Wait until each worker has finished or was given up, or `stop` has ended all.
+
+        Raises `ConfigError` if the run refuses a process, as it would do so again.
+        """
+        tasks = [asyncio.create_task(self._keep(worker)) for worker in self.lives]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+        finally:
+            self._stopping.set()
+            for process in self._processes.values():
+                process.kill()
+            await asyncio.wait(tasks, timeout=KILLED_S)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def let_go(self) -> None:
+        """Restart no process any more, as the run is over."""
+        self._stopping.set()
+
+    def release(self, worker: int) -> None:
+        """Do not restart this one when it ends."""
+        self.lives[worker].is_released = True
+
+    @property
+    def alive(self) -> list[int]:
+        """Return the workers whose process runs."""
+        return sorted(self._processes)
+
+    def end(self, workers: Iterable[int], *, at_once: bool = False) -> None:
+        """Ask these processes to end, or kill them, and do not restart them."""
+        for worker in workers:
+            self.release(worker)
+            if process := self._processes.get(worker):
+                process.kill() if at_once else process.stop()
+
+    async def stop(self, grace_s: float, is_saving: Callable[[], bool] = bool) -> list[int]:
+        """End all processes; kill those that take longer than `grace_s`, and return them.
+
+        The grace begins when `is_saving` no longer returns True.
+        """
+        self._stopping.set()
+        for process in self._processes.values():
+            process.stop()
+        loop = asyncio.get_running_loop()
+        due = loop.time() + grace_s
+        while self._processes and loop.time() < due:
+            await asyncio.sleep(0.02)
+            due = loop.time() + grace_s if is_saving() else due
+        late = self.alive
+        for process in self._processes.values():
+            process.kill()
+        return late
+
+    async def _keep(self, worker: int) -> None:
+        loop, life = asyncio.get_running_loop(), self.lives[worker]
+        while not self._stopping.is_set():
+            began_s = loop.time()
+            process = await self._starter(worker, self._tell)
+            self._processes[worker] = process
+            life.state = "alive"
+            if self._stopping.is_set() or life.is_released:  # asked to end meanwhile
+                process.stop()
+            self._tell(worker, "started", {"place": process.place, "restarts": life.restarts})
+            try:
+                code = await process.wait()
+            finally:
+                del self._processes[worker]
+            if code == 0 or life.is_released:
+                life.state = "finished"
+                return
+            if code == REFUSED:
+                words = process.last_words().removeprefix("error: ")
+                raise ConfigError(f"worker {worker}: {words}")
+            if self._stopping.is_set():
+                return
+            if loop.time() - began_s > HEALTHY_S:
+                life.restarts = 0
+            last_words = process.last_words() or "no error message"
+            if code == -signal.SIGKILL:
+                last_words += " (Linux kills a process when memory runs out)"
+            died = {"exit": describe_exit(code), "last_words": last_words}
+            if life.restarts >= self._restarts:
+                life.state = "given up"
+                self._tell(worker, "given_up", died)
+                return
+            pause_s = self._pauses_s[min(life.restarts, len(self._pauses_s) - 1)]
+            life.state, life.restarts = "pausing", life.restarts + 1
+            left = self._restarts - life.restarts
+            self._tell(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), pause_s)
+
+
+def describe_exit(code: int) -> str:
+    """An exit code in words."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return f"killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"killed by signal {-code}"
+
+
+# ------------------------------------------------------------------------------- on this machine
+
+
+async def start_here(programs: Programs, worker: int, tell: Tell) -> StartedProcess:
+    """Start a process on this machine, which ends when this one does; see `Starter`."""
+    return await Child.start(programs(worker), partial(tell, worker))
+
+
+class Child:
+    """A child process, whose output is read here. Made by `start`."""
+
+    def __init__(
+        self,
+        child: asyncio.subprocess.Process,
+        program: Program,
+        tell: Callable[[str, dict[str, Any]], None],
+        offset: int,
+    ) -> None:
+        self._child, self._program, self._tell, self._offset = child, program, tell, offset
+        self.place = f"process {child.pid}"
+
+    @classmethod
+    async def start(
+        cls,
+        program: Program,
+        tell: Callable[[str, dict[str, Any]], None],
+        host: str | None = None,
+    ) -> Child:
+        """Start a program.
+
+        Args:
+            tell: called with its events, and with "says" for each line of a user's own program.
+            host: where it listens; None: as its settings say.
+        """
+        program.log.parent.mkdir(parents=True, exist_ok=True)
+        with program.log.open("ab") as file:
+            offset = file.tell()
+            child = await asyncio.create_subprocess_exec(
+                *program.command(host),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT if program.is_own else file,
+                start_new_session=True,  # Ctrl-C in the terminal is for the launcher alone
+                env={**os.environ, **program.variables(host)},
+            )
+        return cls(child, program, tell, offset)
+
+    async def wait(self) -> int:
+        """Pass its events on until it has ended, and return its exit code."""
+        assert self._child.stdout is not None
+        async for line in _lines(self._child.stdout):
+            if self._program.is_own:
+                self._write_down(line)
+            elif (told := parse_event(line)) is not None:
+                self._tell(*told)
+        return await self._child.wait()
+
+    def _write_down(self, line: bytes) -> None:
+        """Log a line of the user's program, and pass it on as a terminal would show it."""
+        shown = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar the newest state
+        with self._program.log.open("ab") as file:
+            file.write(shown + b"\n")
+        self._tell("says", {"line": shown.decode(errors="replace")})
+
+    def stop(self) -> None:
+        """Ask it to end."""
+        self._signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """End it at once, with all that it has started."""
+        if self._program.is_own and self._child.stdin is not None:
+            self._child.stdin.close()  # then its keeper kills it
+        else:
+            self._signal(signal.SIGKILL)
+
+    def _signal(self, number: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self._child.send_signal(number)
+
+    def last_words(self) -> str:
+        with self._program.log.open("rb") as file:
+            file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
+            lines = file.read().decode(errors="replace").strip().splitlines()
+        return lines[-1] if lines else ""
+
+
+async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yield the lines, of any length."""
+    parts: list[bytes] = []
+    while chunk := await stream.read(CHUNK_BYTES):
+        first, *others = chunk.split(b"\n")
+        parts.append(first)
+        for part in others:
+            yield b"".join(parts)
+            parts = [part]
+    if last := b"".join(parts):
+        yield last
+
+
+def parse_event(line: bytes) -> tuple[str, dict[str, Any]] | None:
+    """Return kind and fields of an event that a worker has printed; None for any other line."""
+    try:
+        fields = json.loads(line)
+    except ValueError:
+        return None
+    if not isinstance(fields, dict) or not isinstance(fields.get("kind"), str):
+        return None
+    return fields.pop("kind"), fields
