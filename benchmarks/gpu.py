@@ -176,7 +176,7 @@ class _Plan(NullListener):
 
 def memory(bench: Bench) -> dict[str, Any]:
     """The peak of a simulation with eight replicas, beside what the parts of the plan sum to."""
-    from gossamer.training.memory import activation_bytes, free_bytes, plan_memory
+    from gossamer.runtime.memory import activation_bytes, free_bytes, plan_memory
 
     bench.only_on_a_gpu("peak memory")
     method, task, training = gm.DiLoCo(inner_steps=2), bench.task(), bench.training()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.job import DEADLINE_S, Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
-from gossamer.members.settings import FoundingSettings
+from gossamer.membership.settings import FoundingSettings
 from gossamer.recipe.loading import Recipe, recipe_tables
 from gossamer.utils.files import digest_of_files
 

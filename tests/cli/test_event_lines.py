@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.members.messages import Entry, Loss
+from gossamer.membership.protocol import Entry, Loss
 from gossamer.report.event_lines import event_line
 
 

@@ -61,13 +61,13 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.pacing import Line
 from gossamer.cluster.transport.sender import Sending
 from gossamer.comm.context import MethodState, Round, Tag
-from gossamer.comm.donation import digest
 from gossamer.errors import GossamerError
-from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Entry, Standing
-from gossamer.members.plan import KEEPALIVE_S
+from gossamer.membership.protocol import Entry, Standing
+from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.state_transfer import digest
 from gossamer.testing.agent import enter_namespace
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica

@@ -22,7 +22,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.launch.recipe_session import first_round
-from gossamer.members.messages import Entry
+from gossamer.membership.protocol import Entry
 from gossamer.methods import build_method
 from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
 from gossamer.errors import ConfigError, OutOfSync, RunFailed
-from gossamer.members import messages
-from gossamer.members.messages import (
+from gossamer.membership import protocol
+from gossamer.membership.protocol import (
     KINDS,
     MAX_MESSAGE_BYTES,
     Accepted,
@@ -123,11 +123,11 @@ def test_missing_and_foreign_kinds_are_refused() -> None:
 )  # fmt: skip
 def test_bytes_that_are_no_message_are_refused(data: bytes) -> None:
     with pytest.raises(MalformedMessage):
-        decode(data.replace(b"V", str(messages.PROTOCOL).encode()), Report)
+        decode(data.replace(b"V", str(protocol.PROTOCOL).encode()), Report)
 
 
 def test_a_huge_message_is_refused_before_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "_envelope", lambda _: pytest.fail("looked at it"))
+    monkeypatch.setattr(protocol, "_envelope", lambda _: pytest.fail("looked at it"))
     with pytest.raises(MalformedMessage, match="too long"):
         decode(b" " * (MAX_MESSAGE_BYTES + 1), Report)
 
@@ -156,16 +156,16 @@ def test_any_value_in_a_field_is_right_or_refused(field: str, value: Any) -> Non
     kept = getattr(message, field)
     assert kept == (tuple(value) if isinstance(value, list) else value)
     assert message.worker is None or type(message.worker) is int
-    assert message.role in get_args(messages.Role)
+    assert message.role in get_args(protocol.Role)
 
 
 def test_versions_can_tell_each_other_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "PROTOCOL", 99)
+    monkeypatch.setattr(protocol, "PROTOCOL", 99)
     newer, refusal = encode(REPORT), encode(Refusal(code="x", message="no", permanent=True))
     monkeypatch.undo()
     with pytest.raises(
         MalformedMessage,
-        match=f"of protocol 99 has come to a process of protocol {messages.PROTOCOL};",
+        match=f"of protocol 99 has come to a process of protocol {protocol.PROTOCOL};",
     ) as caught:
         decode(newer, Report)
     assert caught.value.code == "protocol"

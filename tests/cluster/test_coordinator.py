@@ -28,7 +28,8 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync, RunFailed
-from gossamer.members.messages import (
+from gossamer.membership.persistence import begun
+from gossamer.membership.protocol import (
     PROTOCOL,
     JoinReply,
     Message,
@@ -39,10 +40,9 @@ from gossamer.members.messages import (
     decode,
     encode,
 )
-from gossamer.members.overview import view_of
-from gossamer.members.plan import Plan
-from gossamer.members.saved import begun
-from gossamer.members.seats import Offer
+from gossamer.membership.records import Offer
+from gossamer.membership.spec import Plan
+from gossamer.membership.views import view_of
 from gossamer.training.engine import Engine
 
 T = TypeVar("T")

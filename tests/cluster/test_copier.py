@@ -25,7 +25,7 @@ from gossamer.errors import CommError, LinkFailed
 PATIENCE_S = 60.0
 TAG = Tag("mix", 0)
 FROM_DEVICE, TO_DEVICE = (
-    "gossamer.members.context.to_host",
+    "gossamer.runtime.context.to_host",
     "gossamer.cluster.transport.copier.to_device",
 )
 LONG = torch.arange(LONG_PAYLOAD, dtype=torch.float32)
@@ -167,7 +167,7 @@ def test_a_worker_copies_no_long_payload_in_its_event_loop(
         return payload
 
     monkeypatch.setattr(FROM_DEVICE, noted)
-    monkeypatch.setattr("gossamer.members.context.to_device", noted)
+    monkeypatch.setattr("gossamer.runtime.context.to_device", noted)
     two_loops(tmp_path)
     assert in_loop and not any(in_loop)
 

@@ -22,8 +22,8 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag
 from gossamer.errors import LinkFailed, RunFailed, TooLate
-from gossamer.members.context import WorkerContext
 from gossamer.methods import Method, build_method
+from gossamer.runtime.context import WorkerContext
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:(going on with run|the coordinator holds run|the run is over|the final average)",

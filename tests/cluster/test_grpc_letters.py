@@ -13,7 +13,7 @@ from transports import RUN, connected
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.receiver import Receiver
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.traffic import CONTROL
 
 PATIENCE_S = 20.0

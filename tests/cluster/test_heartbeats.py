@@ -21,9 +21,9 @@ from gossamer.cluster.join.site import LoneProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
 from gossamer.errors import TooLate
-from gossamer.members.membership import Membership
-from gossamer.members.messages import Report
-from gossamer.members.plan import Plan
+from gossamer.membership.protocol import Report
+from gossamer.membership.spec import Plan
+from gossamer.membership.state_machine import Membership
 from gossamer.utils import checkpoint_folders, heartbeat
 
 NUM_TENSORS = 6
@@ -99,7 +99,7 @@ def test_work_that_advances_may_outlast_the_patience(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
-    monkeypatch.setattr("gossamer.members.seats.OWN_WORK_PATIENCE_S", 20.0)
+    monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
     owner, name = (tensor_file, "raw_bytes") if slow == "save" else (LoneProcess, slow)
     original = getattr(owner, name)
@@ -120,7 +120,7 @@ def test_work_that_advances_may_outlast_the_patience(
 def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.members.seats.OWN_WORK_PATIENCE_S", 45.0)
+    monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 45.0)
     workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), tensor_file.raw_bytes
 
     def hanging(tensor: Tensor) -> Tensor:

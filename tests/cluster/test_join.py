@@ -33,8 +33,8 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.pacing import Line
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
-from gossamer.members.membership import Membership
-from gossamer.members.messages import Report
+from gossamer.membership.protocol import Report
+from gossamer.membership.state_machine import Membership
 from gossamer.methods import Method
 from gossamer.sim.simulate import simulate
 from gossamer.training.problems import TinyMLP

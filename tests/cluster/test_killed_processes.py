@@ -15,8 +15,8 @@ import torch
 from processes import Cluster, Process
 
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.comm.donation import digest
-from gossamer.members.messages import LEAD_ROUNDS
+from gossamer.membership.protocol import LEAD_ROUNDS
+from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 
 DEADLINE_S = 5.0

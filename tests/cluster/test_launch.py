@@ -36,7 +36,7 @@ from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
 from gossamer.launch.supervisor import Supervisor, describe_exit, parse_event, start_here
-from gossamer.members.messages import Status, WorkerStatus
+from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed

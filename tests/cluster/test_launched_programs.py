@@ -23,7 +23,7 @@ from gossamer.errors import ConfigError
 from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.resources import Needs, _issued, places_of
-from gossamer.members.seats import Seat
+from gossamer.membership.records import Seat
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.net.channels import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
-from gossamer.members.dismissal import dismiss, is_dismissed
-from gossamer.members.log import MemberLog
-from gossamer.members.membership import Membership
-from gossamer.members.messages import (
+from gossamer.membership.drain import dismiss, is_dismissed
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.persistence import dump, load, rebuild
+from gossamer.membership.protocol import (
     LONGEST_BUSY_S,
     Busy,
     JoinRequest,
@@ -24,10 +24,10 @@ from gossamer.members.messages import (
     Report,
     WatchRequest,
 )
-from gossamer.members.overview import note_of, status_of, view_of
-from gossamer.members.plan import KEEPALIVE_S, EventRefused, Plan
-from gossamer.members.saved import dump, load, rebuild
-from gossamer.members.seats import Seat, choose_donor, choose_round
+from gossamer.membership.records import Seat, choose_donor, choose_round
+from gossamer.membership.spec import KEEPALIVE_S, EventRefused, Plan
+from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import note_of, status_of, view_of
 
 RUN = "0" * 32
 DEADLINE_S = 8.0

@@ -18,9 +18,9 @@ from gossamer.comm.context import Round, Tag
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PeerLost
-from gossamer.members.context import WorkerContext
-from gossamer.members.log import MemberLog
-from gossamer.members.progress import Progress
+from gossamer.membership.member_log import MemberLog
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.progress import Progress
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.training.settings import Training
 

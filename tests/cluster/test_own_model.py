@@ -21,7 +21,7 @@ from gossamer.cluster.join.handoff import EndOfPart, Turns
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import OwnOptimizer, OwnSchedule
 from gossamer.errors import ConfigError
-from gossamer.members.participant import Stopped
+from gossamer.runtime.participant import Stopped
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ import socket
 import pytest
 
 from gossamer.cluster.coordinator.reservations import Reservations, keep_place
-from gossamer.members.messages import ReserveRequest
-from gossamer.members.plan import EventRefused, Plan
-from gossamer.members.seats import Seat
+from gossamer.membership.protocol import ReserveRequest
+from gossamer.membership.records import Seat
+from gossamer.membership.spec import EventRefused, Plan
 
 
 class Clock:

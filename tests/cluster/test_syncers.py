@@ -23,15 +23,15 @@ from gossamer.cluster.net.certs import issue
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.comm.donation import digest
-from gossamer.comm.letters import LOST
 from gossamer.comm.state import shared_tensors
+from gossamer.comm.syncers.letters import LOST
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.recipe_session import first_round
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 
 Start = Callable[..., Cluster]

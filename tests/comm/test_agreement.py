@@ -15,8 +15,8 @@ from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round, Tag
 from gossamer.errors import PayloadCorrupt
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import DiLoCo
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
 from gossamer.testing import run_workers
 from gossamer.training.problems import TinyMLP

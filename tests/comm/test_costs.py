@@ -23,8 +23,8 @@ from gossamer.comm.segments import num_segments
 from gossamer.comm.state import shared_tensors
 from gossamer.errors import EncodingError
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import METHODS, DiLoCo, Method, build_method
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.faults import CrashAt, Faults

@@ -20,8 +20,8 @@ from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, Mu2SGD, Storm
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
 from gossamer.testing import run_workers
 from gossamer.training.problems import TinyMLP

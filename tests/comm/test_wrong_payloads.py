@@ -19,7 +19,6 @@ from gossamer.comm.collectives import (
     average_survivors,
 )
 from gossamer.comm.context import Context, MethodState, Outgoing, Round, Tag
-from gossamer.comm.donation import Donation, accept
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
@@ -28,8 +27,9 @@ from gossamer.comm.push import push_shares
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CollectiveFailed, PayloadCorrupt
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.state_transfer import Donation, accept
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate

@@ -17,7 +17,7 @@ from pydantic import PrivateAttr
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Outgoing
-from gossamer.comm.letters import Letter, LetterContext, with_letters
+from gossamer.comm.syncers.letters import Letter, LetterContext, with_letters
 from gossamer.errors import check
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo, LearnerState, SyncerState

@@ -13,7 +13,7 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.members.context import WorkerContext
+from gossamer.runtime.context import WorkerContext
 
 Damage = Callable[[Tensor], Tensor]
 Dispatch = Callable[[WorkerContext, Outgoing], Transfer]

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import (
     BrokenPath,

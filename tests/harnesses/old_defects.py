@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from gossamer.members import membership
-from gossamer.members.membership import Membership
-from gossamer.members.seats import Seat, overdue
+from gossamer.membership import state_machine
+from gossamer.membership.records import Seat, overdue
+from gossamer.membership.state_machine import Membership
 from gossamer.sim.worker import SimWorker
 
 
@@ -43,7 +43,7 @@ def hung_workers_join_again() -> Iterator[None]:
         return None if seat.phase == "joining" else overdue(seat, *more)
 
     with (
-        mock.patch.object(membership, "overdue", defective),
+        mock.patch.object(state_machine, "overdue", defective),
         mock.patch.object(SimWorker, "_idle", at_once),
         mock.patch.object(SimWorker, "_boundary", hangs),
     ):
@@ -66,12 +66,12 @@ def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
         chosen = max(rounds, key=lambda index: (rounds.count(index), index))
         return {worker: chosen for worker, own in held.items() if chosen in own}
 
-    return mock.patch.object(membership, "rounds_to_go_on_from", defective)
+    return mock.patch.object(state_machine, "rounds_to_go_on_from", defective)
 
 
 def broken_links_are_not_seen() -> AbstractContextManager[Any]:
     """Two workers that cannot reach each other repeat an average without end."""
-    return mock.patch.object(membership, "to_leave_out", lambda *given: None)
+    return mock.patch.object(state_machine, "to_leave_out", lambda *given: None)
 
 
 DEFECTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {

@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DiLoCo, Method
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_

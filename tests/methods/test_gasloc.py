@@ -22,9 +22,9 @@ from gossamer.comm.news import (
 from gossamer.comm.shown import Shown
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
-from gossamer.members.context import WorkerContext
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.mixing.topologies import parse_topology
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate

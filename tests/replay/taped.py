@@ -14,8 +14,8 @@ import pytest
 
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.comm.context import MethodState
-from gossamer.comm.letters import Letter
-from gossamer.members.context import WorkerContext
+from gossamer.comm.syncers.letters import Letter
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim import letters, syncers
 from gossamer.sim.fault_plan import Crash
 from gossamer.sim.worker import SimWorker

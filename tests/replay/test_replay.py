@@ -18,7 +18,6 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.members.context import WorkerContext
 from gossamer.methods import METHODS, LocalSGD
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
@@ -26,6 +25,7 @@ from gossamer.replay.conductor import Replay, ReplayedWorker
 from gossamer.replay.faults import TapedRun
 from gossamer.replay.tapes import TapedPart, parts_of, read_tapes
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
 from gossamer.sim.network import Network

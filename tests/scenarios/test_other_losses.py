@@ -21,9 +21,9 @@ from test_scenarios import ROUND_S, RUN, simulated
 
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.errors import RunFailed
-from gossamer.members.context import WorkerContext, _Unsent
-from gossamer.members.membership import Membership
+from gossamer.membership.state_machine import Membership
 from gossamer.methods import DiLoCo
+from gossamer.runtime.context import WorkerContext, _Unsent
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate

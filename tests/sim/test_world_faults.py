@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from gossamer.errors import GossamerError, NonFiniteError, RunFailed
 from gossamer.measure.settings import Measure
-from gossamer.members import saved as stored
+from gossamer.membership import persistence as stored
 from gossamer.methods import (
     DataParallel,
     DecoupledDiLoCo,

@@ -16,13 +16,14 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe
+from gossamer.runtime import memory
+from gossamer.runtime.memory import activation_bytes, plan_memory
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training import devices, memory
+from gossamer.training import devices
 from gossamer.training.batches import cut, each_tensor, moved
 from gossamer.training.devices import auto_note, device_thread, find_device
 from gossamer.training.engine import Engine
-from gossamer.training.memory import activation_bytes, plan_memory
 from gossamer.training.optimizers import hidden_matrices
 from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training

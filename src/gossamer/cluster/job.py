@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.results import FINAL, write_final
-from gossamer.comm.donation import Moments
-from gossamer.members.plan import KEEPALIVE_S
+from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.methods.base import Method, training_of
+from gossamer.runtime.memory import free_bytes, plan_memory
+from gossamer.runtime.state_transfer import Moments
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
-from gossamer.training.memory import free_bytes, plan_memory
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task

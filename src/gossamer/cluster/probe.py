@@ -23,8 +23,8 @@ from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, ConfigError, RunFailed
+from gossamer.runtime.transport import Transport
 
 _PINGS = 5
 _FIRST_BYTES = 1 << 16

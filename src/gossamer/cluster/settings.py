@@ -11,9 +11,9 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
-from gossamer.members.plan import KEEPALIVE_S, Plan
-from gossamer.members.seats import ALIVE, Seat, check_none_left_behind
-from gossamer.members.settings import FoundingSettings
+from gossamer.membership.records import ALIVE, Seat, check_none_left_behind
+from gossamer.membership.settings import FoundingSettings
+from gossamer.membership.spec import KEEPALIVE_S, Plan
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate

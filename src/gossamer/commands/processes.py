@@ -36,7 +36,7 @@ from gossamer.utils.signals import handling_signals
 if TYPE_CHECKING:
     from gossamer.cluster.net.channels import ProcessLink
     from gossamer.cluster.process.base import Events, Process
-    from gossamer.members.messages import Role, Status
+    from gossamer.membership.protocol import Role, Status
     from gossamer.recipe.loading import Recipe
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"

@@ -21,12 +21,12 @@ from gossamer.recipe.runtime_support import unsimulated
 from gossamer.recipe.validation import Prepared
 from gossamer.report.progress import Display
 from gossamer.report.run_folder import FolderListener, RunFolder
+from gossamer.runtime.memory import plan_memory
 from gossamer.sim.listener import Listener, StopFlag
 from gossamer.sim.places import count_places
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.memory import plan_memory
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.signals import handling_signals
 

@@ -21,7 +21,7 @@ from gossamer.launch.programs import Program, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round
 from gossamer.launch.resources import Needs, On, Places, places_of
 from gossamer.launch.session import Session, follow
-from gossamer.members.messages import Status
+from gossamer.membership.protocol import Status
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import (

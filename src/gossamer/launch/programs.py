@@ -12,7 +12,7 @@ from gossamer.cluster.environment import Placement
 from gossamer.cluster.net.addresses import join_address
 
 if TYPE_CHECKING:
-    from gossamer.members.messages import Role
+    from gossamer.membership.protocol import Role
 
 
 _RENDEZVOUS = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"

@@ -22,15 +22,15 @@ from gossamer.launch.programs import Program, RecipeProgram
 from gossamer.launch.resources import Places
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
-from gossamer.members.messages import Role
+from gossamer.membership.protocol import Role
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import sample_lines
 from gossamer.report.run_folder import RunFolder, check_folder_version
+from gossamer.runtime.memory import free_bytes
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.memory import free_bytes
 from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.units import format_bytes
 
@@ -306,7 +306,7 @@ def first_round(
     """
     from gossamer.cluster.coordinator.store import check_store_version
     from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-    from gossamer.members.seats import Seat, check_none_left_behind, rounds_to_go_on_from
+    from gossamer.membership.records import Seat, check_none_left_behind, rounds_to_go_on_from
 
     check_store_version(folder / STORE)  # `clear` removes it
     for own in (*folder.glob("worker-*"), *folder.glob("syncer-*")):

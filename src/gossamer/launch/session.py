@@ -20,7 +20,7 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Places
 from gossamer.launch.supervisor import Supervisor
-from gossamer.members.overview import note_of
+from gossamer.membership.views import note_of
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.utils.checkpoint_folders import complete

@@ -38,7 +38,7 @@ Departures  Where K = M learners wait for the update when it is due (`waits`): t
 
 Syncers     one, or several that divide the fragments. Or, as in the paper, one beside each learner:
             `syncers` = M, `syncers_divide` = "learners", `codec` = "int4". They all-reduce outer
-            gradients, and hold copies of one state (`gossamer.comm.shards`).
+            gradients, and hold copies of one state (`gossamer.comm.syncers.shards`).
 
 Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equal speeds
             itself with one syncer, where several divide the learners and there is no codec
@@ -74,7 +74,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.letters import (
+from gossamer.comm.state import make_room
+from gossamer.comm.syncers.letters import (
     LOST,
     Letter,
     LetterContext,
@@ -83,7 +84,7 @@ from gossamer.comm.letters import (
     payload_of,
     with_letters,
 )
-from gossamer.comm.reports import (
+from gossamer.comm.syncers.reports import (
     MergeWatch,
     Reports,
     StepTimes,
@@ -91,7 +92,7 @@ from gossamer.comm.reports import (
     send_report,
     warn_of_restoring,
 )
-from gossamer.comm.shards import (
+from gossamer.comm.syncers.shards import (
     LEARNERS_MAX,
     ByFragment,
     ByLearner,
@@ -99,8 +100,7 @@ from gossamer.comm.shards import (
     answer_restore,
     in_charge,
 )
-from gossamer.comm.shared_rounds import SharedRounds, Tally
-from gossamer.comm.state import make_room
+from gossamer.comm.syncers.token_budget import SharedRounds, Tally
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments

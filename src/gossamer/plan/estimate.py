@@ -19,9 +19,9 @@ from gossamer.methods.base import Method
 from gossamer.plan.evidence import Published, nearest_published
 from gossamer.plan.links import scaled
 from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Question
+from gossamer.runtime.memory import plan_memory
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import simulate
-from gossamer.training.memory import plan_memory
 from gossamer.training.settings import Training
 
 _ROUNDS = 2  # the second one is like all later ones

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from gossamer.errors import ConfigError
-from gossamer.members.settings import FoundingSettings
+from gossamer.membership.settings import FoundingSettings
 from gossamer.settings import Settings
 
 if TYPE_CHECKING:

@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from gossamer import errors
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 from gossamer.errors import CommError
-from gossamer.members.course import Key
 from gossamer.replay.messages import MessageStore, PartId
 from gossamer.replay.tapes import Reader, TapedEvent
+from gossamer.runtime.interfaces import Key
 
 R = TypeVar("R")
 
 
 class TapedCourse:
-    """Answers a method as its tape says; implements `gossamer.members.course.Course`.
+    """Answers a method as its tape says; implements `gossamer.runtime.interfaces.Course`.
 
     A task that asks for what came later waits until `release` is called.
 

@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from gossamer.cluster.storage.tape import FINISHED
-from gossamer.members.messages import LEAD_ROUNDS
+from gossamer.membership.protocol import LEAD_ROUNDS
 from gossamer.replay.tapes import TapedPart
 from gossamer.sim.faults import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt
 

@@ -8,11 +8,11 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
-from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Average
+from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
-from gossamer.comm.transport import Transport
 from gossamer.errors import TimedOut
+from gossamer.runtime.mailbox import Average
+from gossamer.runtime.transport import Transport
 
 
 class PartId(NamedTuple):
@@ -100,7 +100,7 @@ class _Sent:
 
 
 class StoreCarrier(Transport, Mail):
-    """One replayed part's connection; implements `gossamer.members.ports.Carrier`."""
+    """One replayed part's connection; implements `gossamer.runtime.interfaces.Carrier`."""
 
     def __init__(self, store: MessageStore, sender: PartId) -> None:
         self._store, self._sender = store, sender

@@ -12,18 +12,18 @@ from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState, TrainReport
-from gossamer.comm.donation import Donation, accept, donate, pack
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
-from gossamer.members.context import WorkerContext
-from gossamer.members.donor import join_tag
-from gossamer.members.log import MemberLog
-from gossamer.members.messages import Entry
-from gossamer.members.progress import Progress
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.protocol import Entry
 from gossamer.replay.course import TapedCourse
 from gossamer.replay.messages import MessageStore, PartId, StoreCarrier
 from gossamer.replay.tapes import Reader, TapedPart
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.donor import join_tag
+from gossamer.runtime.progress import Progress
+from gossamer.runtime.state_transfer import Donation, accept, donate, pack
 from gossamer.sim.disks import OwnCheckpoint
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
@@ -76,7 +76,7 @@ class Kept:
 
 
 class _Trainer:
-    """Implements `gossamer.members.ports.Trainer`: trains at once, without waiting."""
+    """Implements `gossamer.runtime.interfaces.Trainer`: trains at once, without waiting."""
 
     def __init__(self, engine: Engine, replica: Replica) -> None:
         self._engine, self._replica = engine, replica

@@ -15,7 +15,7 @@ from gossamer.cluster.net.certs import place_name
 from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.members.course import Key
+from gossamer.runtime.interfaces import Key
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 

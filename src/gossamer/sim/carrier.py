@@ -8,11 +8,11 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Average, Mailbox
+from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import PRESENCE, RENEWAL, Tag
-from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
+from gossamer.runtime.mailbox import Average, Mailbox
+from gossamer.runtime.transport import Transport
 from gossamer.sim.letters import SimLetters
 from gossamer.sim.post import Post, SimMessage
 
@@ -29,7 +29,7 @@ async def _no_thaw(place: int) -> None:
 
 
 class SimCarrier(Transport, Mail):
-    """Implements `gossamer.members.ports.Carrier`, and the transport of a `Participant`.
+    """Implements `gossamer.runtime.interfaces.Carrier`, and the transport of a `Participant`.
 
     Args:
         place: among workers and syncers.

@@ -49,7 +49,7 @@ from gossamer.comm.state import (
 )
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.members import saved as stored
+from gossamer.membership import persistence as stored
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
 from gossamer.sim.flow import Flow
@@ -238,7 +238,7 @@ class SavedPlace:
     Args:
         tensors: by name, see `CheckpointWriter`.
         scalars: of the method's state; None: it has none here.
-        letters: see `gossamer.comm.letterbox.Letterbox.content`.
+        letters: see `gossamer.runtime.letterbox.Letterbox.content`.
         disk: its own checkpoints, see `gossamer.sim.disks.Disk.content`.
         progress: see `gossamer.comm.state.progress_of`.
     """
@@ -265,7 +265,7 @@ class Saved:
 
     round_index: int
     time_ns: int
-    members: dict[str, Any]  # see `gossamer.members.saved`
+    members: dict[str, Any]  # see `gossamer.membership.persistence`
     next_look: tuple[int, bool] | None  # see `RunState`
     places: dict[int, SavedPlace]
     finished: list[int]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.members.context import WorkerContext
-from gossamer.members.log import MemberLog
-from gossamer.members.patience import Patience
+from gossamer.membership.member_log import MemberLog
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.patience import Patience
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer

@@ -20,7 +20,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import state_scalars, state_tensors, with_tensors
 from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.replicas import measure_replicas
-from gossamer.members.context import WorkerContext
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.checkpoint import Content, Saved
 from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState

@@ -22,7 +22,7 @@ from gossamer.comm.state import (
     state_tensors,
     with_tensors,
 )
-from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
+from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 

@@ -1,4 +1,4 @@
-"""Letters between simulated workers and syncers; see `gossamer.comm.letters`.
+"""Letters between simulated workers and syncers; see `gossamer.comm.syncers.letters`.
 
 Letters belong to no round, so a snapshot of the run has to hold those that are under way. Each says
 which snapshot was the newest that its sender had saved its state for. A place that has saved for a
@@ -17,9 +17,9 @@ from torch import Tensor
 
 from gossamer.comm.checks import is_finite
 from gossamer.comm.context import Outgoing
-from gossamer.comm.letterbox import Letterbox, LetterKey
-from gossamer.comm.letters import NOTHING, Letter
+from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
+from gossamer.runtime.letterbox import Letterbox, LetterKey
 from gossamer.sim.flow import Flow, FlowState
 from gossamer.sim.network import SimNetwork
 from gossamer.sim.post import digest, flow_from_json, flow_to_json

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.members.progress import Progress
+from gossamer.runtime.progress import Progress
 
 
 @dataclass

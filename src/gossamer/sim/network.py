@@ -26,7 +26,7 @@ from gossamer.errors import (
     PayloadCorrupt,
     check,
 )
-from gossamer.members.plan import KEEPALIVE_S
+from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.settings import Settings
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.fault_plan import FaultPlan, happens

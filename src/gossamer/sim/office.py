@@ -19,13 +19,13 @@ from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 from gossamer.errors import OutOfSync
-from gossamer.members import saved as stored
-from gossamer.members.dismissal import dismiss
-from gossamer.members.membership import Membership
-from gossamer.members.messages import Report, View, WatchRequest
-from gossamer.members.overview import view_of
-from gossamer.members.plan import SUPERSEDED, UNDECIDED, EventRefused, Ping
-from gossamer.members.seats import SPOILT, next_expiry
+from gossamer.membership import persistence as stored
+from gossamer.membership.drain import dismiss
+from gossamer.membership.protocol import Report, View, WatchRequest
+from gossamer.membership.records import SPOILT, next_expiry
+from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
+from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import view_of
 from gossamer.sim.clock import to_ns
 from gossamer.sim.cuts import Cuts
 from gossamer.sim.ending import Ending

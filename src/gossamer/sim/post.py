@@ -16,10 +16,10 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum, is_finite
 from gossamer.comm.context import Outgoing
-from gossamer.comm.mailbox import Mailbox, Parcel
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
+from gossamer.runtime.mailbox import Mailbox, Parcel
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network import Flow, SimNetwork
 

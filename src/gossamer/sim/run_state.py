@@ -10,16 +10,16 @@ from typing import Any
 import torch
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.donation import Moments
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import places_of, progress_of, put_back
 from gossamer.measure.settings import Measure
-from gossamer.members import saved as stored
-from gossamer.members.membership import Membership
-from gossamer.members.places import LEFT_IN_ORDER
-from gossamer.members.plan import Plan
-from gossamer.members.settings import FoundingSettings
+from gossamer.membership import persistence as stored
+from gossamer.membership.records import LEFT_IN_ORDER
+from gossamer.membership.settings import FoundingSettings
+from gossamer.membership.spec import Plan
+from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.runtime.state_transfer import Moments
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
@@ -68,7 +68,7 @@ class RunState:
     Args:
         header: the run's settings as JSON.
         start_ns: the clock, of a run that is resumed.
-        members: the saved membership of such a run, see `gossamer.members.saved`.
+        members: the saved membership of such a run, see `gossamer.membership.persistence`.
         next_look: when the coordinator next looks for leases that have run out, in ns, and whether
             the run has to go on until then; None: no lease can run out.
         history: its events so far.

@@ -16,8 +16,9 @@ from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
-from gossamer.members.settings import FoundingSettings
+from gossamer.membership.settings import FoundingSettings
 from gossamer.methods.base import Method, training_of
+from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.sim.checkpoint import load_checkpoint
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
@@ -29,7 +30,6 @@ from gossamer.sim.world import World
 from gossamer.training.batched import BatchedEngine, JointPass
 from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
-from gossamer.training.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.training.task_settings import SIZES

@@ -19,7 +19,7 @@ FORWARD_SHARE = 1 / 3  # of an inner step: a backward pass costs about two forwa
 
 
 class SimTrainer:
-    """Implements `gossamer.members.ports.Trainer` for one worker."""
+    """Implements `gossamer.runtime.interfaces.Trainer` for one worker."""
 
     def __init__(self, run: RunState, cuts: Cuts, replica: Replica) -> None:
         self._run, self._cuts, self._replica = run, cuts, replica

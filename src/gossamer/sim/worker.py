@@ -7,12 +7,9 @@ from contextlib import suppress
 from typing import Any
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.donation import Donation, pack
 from gossamer.comm.state import check_state
 from gossamer.errors import OutOfSync
-from gossamer.members.context import WorkerContext
-from gossamer.members.donor import Donor
-from gossamer.members.messages import (
+from gossamer.membership.protocol import (
     Entry,
     JoinRequest,
     LeaveCause,
@@ -22,9 +19,12 @@ from gossamer.members.messages import (
     View,
     WatchRequest,
 )
-from gossamer.members.overview import view_of
-from gossamer.members.peers import Peers
-from gossamer.members.worker import Worker
+from gossamer.membership.views import view_of
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.donor import Donor
+from gossamer.runtime.peers import Peers
+from gossamer.runtime.state_transfer import Donation, pack
+from gossamer.runtime.worker import Worker
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.contexts import new_context, patience_of

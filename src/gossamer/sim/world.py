@@ -11,7 +11,7 @@ from typing import Any
 
 from gossamer.comm.state import below, put_back
 from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, WorkerFaulty
-from gossamer.members.overview import note_of
+from gossamer.membership.views import note_of
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.contexts import patience_of

@@ -1,4 +1,4 @@
-"""The rules of `gossamer.comm.letters`, as checks that every world's letter service passes.
+"""The rules of `gossamer.comm.syncers.letters`, as checks that every world's letter service passes.
 
 @pytest.mark.parametrize("check", LETTER_CHECKS, ids=lambda check: check.__name__)
 def test_my_letters_keep_the_rules(check):
@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import torch
 
-from gossamer.comm.letters import Letter, Mail
+from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.traffic import CONTROL
 from gossamer.testing.harness import (
     PATIENCE_S,

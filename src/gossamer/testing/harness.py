@@ -10,10 +10,10 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from gossamer.comm.letters import Mail
+from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
-from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
+from gossamer.runtime.transport import Transport
 
 PATIENCE_S = 60.0
 """Time limit for what takes a moment unless the machine is very busy."""

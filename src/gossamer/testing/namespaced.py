@@ -35,7 +35,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.comm.transport import Transport
+from gossamer.runtime.transport import Transport
 from gossamer.testing.agent import hear, say
 from gossamer.testing.harness import PATIENCE_S, SLACK_S
 from gossamer.testing.namespaces import Hosts, shaped_hosts

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.comm.letters import Mail
+from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
-from gossamer.comm.transport import Transport
+from gossamer.runtime.transport import Transport
 from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns
 from gossamer.sim.fault_plan import FaultPlan

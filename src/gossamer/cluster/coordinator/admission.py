@@ -11,7 +11,7 @@ from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split
 from gossamer.cluster.net.certs import place_of
 from gossamer.cluster.net.channels import common_name_of
 from gossamer.errors import ConfigError
-from gossamer.members.messages import (
+from gossamer.membership.protocol import (
     JoinRequest,
     MalformedMessage,
     Message,
@@ -19,7 +19,7 @@ from gossamer.members.messages import (
     RestoreRequest,
     decode,
 )
-from gossamer.members.plan import EventRefused, Plan
+from gossamer.membership.spec import EventRefused, Plan
 from gossamer.utils.fingerprint import fingerprint, first_difference
 
 _log = logging.getLogger(__name__)

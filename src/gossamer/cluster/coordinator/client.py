@@ -27,7 +27,7 @@ from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_chan
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
-from gossamer.members.messages import (
+from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Dismissed,
@@ -54,7 +54,7 @@ from gossamer.members.messages import (
     decode,
     encode,
 )
-from gossamer.members.plan import KEEPALIVE_S, SUPERSEDED, UNDECIDED
+from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 from gossamer.utils.fingerprint import canonical, fingerprint
 
 SERVICE = "gossamer.Coordinator"

@@ -13,10 +13,9 @@ from typing import NamedTuple
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial, join_address, split_address
 from gossamer.errors import ConfigError
-from gossamer.members.messages import Reserved, ReserveRequest
-from gossamer.members.places import free_place
-from gossamer.members.plan import EventRefused, Plan
-from gossamer.members.seats import Seat
+from gossamer.membership.protocol import Reserved, ReserveRequest
+from gossamer.membership.records import Seat, free_place
+from gossamer.membership.spec import EventRefused, Plan
 
 RESERVED_S = 3600.0  # long enough to prepare data
 PORT_PATIENCE_S = 15.0  # data loaders end, and leave the port, 5 s after their process was killed

@@ -42,10 +42,9 @@ from gossamer.cluster.net.channels import caller_of, common_name_of, connections
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.members import saved as stored
-from gossamer.members.dismissal import dismiss
-from gossamer.members.membership import Membership
-from gossamer.members.messages import (
+from gossamer.membership import persistence as stored
+from gossamer.membership.drain import dismiss
+from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Dismissed,
@@ -66,8 +65,9 @@ from gossamer.members.messages import (
     WatchRequest,
     encode,
 )
-from gossamer.members.overview import Notes, note_of, status_of, view_of
-from gossamer.members.plan import EventRefused, Ping
+from gossamer.membership.spec import EventRefused, Ping
+from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import Notes, note_of, status_of, view_of
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_A_LIFE = 1 << 20  # more than a coordinator gives between two starts

@@ -25,7 +25,7 @@ from gossamer.comm.checks import is_finite
 from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.probes import log_probabilities
-from gossamer.members.participant import Stopped
+from gossamer.runtime.participant import Stopped
 from gossamer.training.replica import Replica
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from gossamer.errors import GossamerError, Interrupted
-from gossamer.members.participant import Stopped
+from gossamer.runtime.participant import Stopped
 
 _log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from gossamer.cluster.job import own_configuration
 from gossamer.cluster.join.engine import OwnModel
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
-from gossamer.comm.donation import Moments
 from gossamer.methods.base import Method
+from gossamer.runtime.state_transfer import Moments
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 

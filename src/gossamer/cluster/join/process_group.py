@@ -25,7 +25,7 @@ from gossamer.cluster.join.site import (
     raisable,
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.members.messages import LONGEST_BUSY_S
+from gossamer.membership.protocol import LONGEST_BUSY_S
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

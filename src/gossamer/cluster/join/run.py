@@ -49,10 +49,10 @@ from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
-from gossamer.comm.donation import Moments
 from gossamer.errors import ConfigError
-from gossamer.members.messages import LONGEST_BUSY_S, Reserved, Status
+from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, Status
 from gossamer.methods.base import Method
+from gossamer.runtime.state_transfer import Moments
 from gossamer.training.settings import Training
 from gossamer.utils.units import parse_duration
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from pydantic import BaseModel, ConfigDict
 
 from gossamer.errors import ConfigError
-from gossamer.members.messages import Counter, Short
+from gossamer.membership.protocol import Counter, Short
 from gossamer.utils.files import write_atomically
 from gossamer.utils.text_files import read_text
 

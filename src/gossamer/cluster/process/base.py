@@ -35,13 +35,13 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
-from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Entry, Standing, Status, View
-from gossamer.members.overview import Notes
-from gossamer.members.participant import Participant
-from gossamer.members.peers import Peers
-from gossamer.members.plan import NEWCOMERS_MAX
-from gossamer.members.seats import Offer
+from gossamer.membership.protocol import Entry, Standing, Status, View
+from gossamer.membership.records import Offer
+from gossamer.membership.spec import NEWCOMERS_MAX
+from gossamer.membership.views import Notes
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.participant import Participant
+from gossamer.runtime.peers import Peers
 from gossamer.training.devices import current_device, device_thread, numerics_of
 from gossamer.utils.gc_tuning import light_collector
 

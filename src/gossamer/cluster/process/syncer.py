@@ -25,12 +25,12 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
-from gossamer.comm.donation import digest
 from gossamer.comm.state import settle, state_tensors
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.members.context import WorkerContext
-from gossamer.members.messages import Standing, Status
-from gossamer.members.seats import Offer
+from gossamer.membership.protocol import Standing, Status
+from gossamer.membership.records import Offer
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.state_transfer import digest
 
 TELL_EVERY_S = 1.0  # the shortest time between two events with its totals
 
@@ -131,7 +131,7 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
-        self.progress.rounds_completed = 1  # see `gossamer.members.seats.Seat`
+        self.progress.rounds_completed = 1  # see `gossamer.membership.records.Seat`
         return state
 
     async def _run_method(self, state: MethodState) -> None:

@@ -21,9 +21,9 @@ from gossamer.cluster.join.engine import OwnModel
 from gossamer.comm.context import TrainReport
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.members.messages import Busy
-from gossamer.members.participant import Stopped
-from gossamer.members.progress import Progress
+from gossamer.membership.protocol import Busy
+from gossamer.runtime.participant import Stopped
+from gossamer.runtime.progress import Progress
 from gossamer.training.devices import Sideline
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
@@ -186,7 +186,7 @@ class ProcessProgress(Progress):
 
 
 class ThreadTrainer:
-    """Implements `gossamer.members.ports.Trainer` for one process.
+    """Implements `gossamer.runtime.interfaces.Trainer` for one process.
 
     Args:
         thread: where the numerics run.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from gossamer.members.messages import Busy, Peer
+from gossamer.membership.protocol import Busy, Peer
 
 
 class WaitNotes:

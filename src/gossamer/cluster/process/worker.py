@@ -23,18 +23,18 @@ from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import FINAL, read_summary, write_summary
 from gossamer.cluster.storage.tensor_file import Aside
 from gossamer.comm.context import MethodState
-from gossamer.comm.donation import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import places_of, settle, shared_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
-from gossamer.members.context import WorkerContext
-from gossamer.members.donor import Donor
-from gossamer.members.messages import PEERS_SHOWN, Entry, Standing, Status
-from gossamer.members.patience import Patience
-from gossamer.members.seats import Offer
-from gossamer.members.worker import Worker
-from gossamer.training.memory import free_host_bytes
+from gossamer.membership.protocol import PEERS_SHOWN, Entry, Standing, Status
+from gossamer.membership.records import Offer
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.donor import Donor
+from gossamer.runtime.memory import free_host_bytes
+from gossamer.runtime.patience import Patience
+from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
+from gossamer.runtime.worker import Worker
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports

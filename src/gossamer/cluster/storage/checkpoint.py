@@ -20,7 +20,6 @@ from torch import Tensor
 
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.context import MethodState
-from gossamer.comm.donation import check_model
 from gossamer.comm.state import (
     S,
     below,
@@ -33,9 +32,10 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
-from gossamer.members.seats import CHECKPOINTS_KEPT, Offer
+from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
+from gossamer.runtime.state_transfer import check_model
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (

@@ -17,7 +17,7 @@ from typing import Any
 from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
 from gossamer.cluster.storage.results import FINAL, read_summary
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.members.seats import Seat, rounds_to_go_on_from
+from gossamer.membership.records import Seat, rounds_to_go_on_from
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 
 _log = logging.getLogger(__name__)

@@ -29,10 +29,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
-from gossamer.members.course import Key
+from gossamer.runtime.interfaces import Key
 
 R = TypeVar("R")
 
@@ -44,7 +44,7 @@ HOPS = 16  # of the event loop, in which all tasks that an event wakes have run
 
 
 class Tape:
-    """Writes a process's events down; implements `gossamer.members.course.Course`.
+    """Writes a process's events down; implements `gossamer.runtime.interfaces.Course`.
 
     Args:
         path: the file; a process that comes back goes on with it.

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.context import Outgoing
-from gossamer.members.context import in_host_memory
+from gossamer.runtime.context import in_host_memory
 from gossamer.training.devices import Sideline, device_thread, to_device
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin

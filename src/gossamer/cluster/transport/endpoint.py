@@ -34,11 +34,11 @@ from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
 from gossamer.cluster.transport.wire import ID_BYTES, NO_LIFE, Header
 from gossamer.comm.context import Outgoing
-from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import Average
+from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
-from gossamer.comm.transport import Transport
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
+from gossamer.runtime.mailbox import Average
+from gossamer.runtime.transport import Transport
 
 _RPCS_MAX = 4096
 _STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
@@ -46,7 +46,7 @@ _SERVER_STOP_S = 0.5
 
 
 class GrpcTransport(Transport, Mail):
-    """One worker's end of the message service; see `gossamer.comm.transport` for its rules.
+    """One worker's end of the message service; see `gossamer.runtime.transport` for its rules.
 
     Args:
         worker: my index.

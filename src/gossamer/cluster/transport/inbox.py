@@ -15,9 +15,9 @@ from torch import Tensor
 
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.wire import Header, Reason, Refused
-from gossamer.comm.mailbox import Key, Mailbox, Parcel
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
+from gossamer.runtime.mailbox import Key, Mailbox, Parcel
 from gossamer.utils.host_memory import returned_memory
 
 _CONTROL_UNTAKEN = 16 << 20

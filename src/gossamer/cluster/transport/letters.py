@@ -1,6 +1,6 @@
 """Letters over gRPC: the mailbox of one process, and what it has on its way to others.
 
-See `gossamer.comm.letters` for the rules. On the wire a letter is a message whose header has a
+See `gossamer.comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a
 note; checks, chunks and checksum are the same. A stream that breaks takes what had come of its
 letter with it, and the sender begins anew for as long as it would try a message.
 """
@@ -17,9 +17,9 @@ from gossamer.cluster.transport.inbox import IncomingMessage, refusal_of
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import Header, Reason, Refused
-from gossamer.comm.letterbox import Letterbox, LetterKey
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 from gossamer.errors import CommError, LinkFailed, PeerLost, check
+from gossamer.runtime.letterbox import Letterbox, LetterKey
 
 Key = tuple[int, str, int]  # receiver, kind, part
 

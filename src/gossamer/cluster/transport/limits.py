@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.members.plan import KEEPALIVE_S
+from gossamer.membership.spec import KEEPALIVE_S
 
 _UNTAKEN_LEAST = 64 * 2**20
 _UNTAKEN_PAYLOADS = 4

@@ -64,7 +64,9 @@ from pydantic import Field
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.letters import (
+from gossamer.comm.news import Row, steps_by_speed
+from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers.letters import (
     COUNTS,
     LOST,
     NOTHING,
@@ -77,9 +79,7 @@ from gossamer.comm.letters import (
     payload_of,
     with_letters,
 )
-from gossamer.comm.news import Row, steps_by_speed
-from gossamer.comm.reports import MergeWatch, warn_of_restoring
-from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers.reports import MergeWatch, warn_of_restoring
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.members.messages import Role
+from gossamer.membership.protocol import Role
 
 FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
 KEEPALIVE_S = 3.5  # unless `network.keepalive` says otherwise

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
-from gossamer.members.log import EPOCH_BITS, MemberLog
+from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
 PROTOCOL = 6  # raised with each release that changes a message

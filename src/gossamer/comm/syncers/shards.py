@@ -30,8 +30,15 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Coding
-from gossamer.comm.letters import LOST, NOTHING, Letter, LetterContext, newest, newest_vector
 from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers.letters import (
+    LOST,
+    NOTHING,
+    Letter,
+    LetterContext,
+    newest,
+    newest_vector,
+)
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
 from gossamer.mixing.fragments import Fragment

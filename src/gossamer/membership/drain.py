@@ -6,11 +6,11 @@ for it, and no average is repeated.
 
 from __future__ import annotations
 
-from gossamer.members.membership import Membership
-from gossamer.members.messages import View
-from gossamer.members.overview import note_of
-from gossamer.members.places import workers_of
-from gossamer.members.plan import EventRefused
+from gossamer.membership.protocol import View
+from gossamer.membership.records import workers_of
+from gossamer.membership.spec import EventRefused
+from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import note_of
 
 
 def dismiss(membership: Membership, worker: int | None) -> int:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from gossamer.members.log import MemberLog
-from gossamer.members.membership import Membership
-from gossamer.members.messages import LEAD_ROUNDS, Loss, View
-from gossamer.members.places import places_of
-from gossamer.members.plan import EventRefused, Plan
-from gossamer.members.seats import Seat, Suspicion
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.protocol import LEAD_ROUNDS, Loss, View
+from gossamer.membership.records import Seat, Suspicion, places_of
+from gossamer.membership.spec import EventRefused, Plan
+from gossamer.membership.state_machine import Membership
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 

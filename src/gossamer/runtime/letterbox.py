@@ -1,4 +1,4 @@
-"""The letters that have come for one place; see `gossamer.comm.letters` for the rules."""
+"""The letters that have come for one place; see `gossamer.comm.syncers.letters` for the rules."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.letters import Letter
+from gossamer.comm.syncers.letters import Letter
 
 LetterKey = tuple[int, str, int]  # sender, kind, part
 

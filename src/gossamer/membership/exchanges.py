@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from gossamer.members.messages import PEERS_SHOWN, Mixing
+from gossamer.membership.protocol import PEERS_SHOWN, Mixing
 
 FAILED_EXCHANGES, RETRIES = "failed_exchanges", "retries"  # names of metrics
 UNMIXED_ROUNDS = 3  # at the end of a run, in which nothing but failed exchanges spoil its result

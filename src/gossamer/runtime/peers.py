@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from gossamer.comm.tags import Tag
-from gossamer.comm.transport import Transport
 from gossamer.errors import CommError
-from gossamer.members.messages import View
+from gossamer.membership.protocol import View
+from gossamer.runtime.transport import Transport
 
 
 class ParticipantTransport(Transport, Protocol):

@@ -31,9 +31,17 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from gossamer.members.exchanges import split_of
-from gossamer.members.log import MemberLog
-from gossamer.members.messages import (
+from gossamer.membership.eviction import (
+    cut_from,
+    is_irreplaceable,
+    is_missed,
+    note_waits,
+    of_overdue,
+    to_leave_out,
+)
+from gossamer.membership.exchanges import split_of
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.protocol import (
     LEAD_ROUNDS,
     Entry,
     Figures,
@@ -47,27 +55,21 @@ from gossamer.members.messages import (
     Start,
     WatchRequest,
 )
-from gossamer.members.places import find_place, places_of, workers_of
-from gossamer.members.plan import EventRefused, Ping, Plan
-from gossamer.members.seats import (
+from gossamer.membership.records import (
     SPOILT,
     Seat,
     Suspicion,
     check_result,
     check_vacant,
     choose_donor,
+    find_place,
     is_superseded,
     overdue,
+    places_of,
     rounds_to_go_on_from,
+    workers_of,
 )
-from gossamer.members.standstill import (
-    cut_from,
-    is_irreplaceable,
-    is_missed,
-    note_waits,
-    of_overdue,
-    to_leave_out,
-)
+from gossamer.membership.spec import EventRefused, Ping, Plan
 
 KEPT_LOSSES = 32
 RETURN_S = 15.0  # within which workers that train find a coordinator that has lost its store

@@ -27,8 +27,7 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.letters import Letter, Mail
-from gossamer.comm.mailbox import LOOKS, Average, Key
+from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
@@ -42,13 +41,13 @@ from gossamer.errors import (
     TimedOut,
     WorkerFaulty,
 )
-from gossamer.members.course import Course
-from gossamer.members.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
-from gossamer.members.log import MemberLog
-from gossamer.members.messages import PEERS_SHOWN, Blame
-from gossamer.members.patience import Patience
-from gossamer.members.ports import Carrier, Trainer
-from gossamer.members.progress import Progress
+from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.protocol import PEERS_SHOWN, Blame
+from gossamer.runtime.interfaces import Carrier, Course, Trainer
+from gossamer.runtime.mailbox import LOOKS, Average, Key
+from gossamer.runtime.patience import Patience
+from gossamer.runtime.progress import Progress
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
@@ -112,7 +111,7 @@ class WorkerContext(Outlet, Mail):
     Attributes:
         course: records what a method is answered, or replays it; None: neither.
         patience: extends waits for slow peers; None where a tape tells how each wait ended.
-        continues, estimates_tokens: see `gossamer.comm.letters.LetterContext`.
+        continues, estimates_tokens: see `gossamer.comm.syncers.letters.LetterContext`.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -384,13 +383,13 @@ class WorkerContext(Outlet, Mail):
         )
 
     def warn_once(self, topic: str, message: str) -> None:
-        """See `gossamer.comm.letters.LetterContext`."""
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
         if topic not in self._warned_of:
             self._warned_of.add(topic)
             self._warn(message)
 
     def spoil(self, cause: str) -> None:
-        """See `gossamer.comm.letters.LetterContext`."""
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
         self.failure = cause
 
     def blame(self, error: WorkerFaulty) -> None:

@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 
-from gossamer.comm import quorum
-from gossamer.comm.letters import NOTHING, Letter, LetterContext, newest, next_doublings
-from gossamer.comm.quorum import Estimate, Quorum, QuorumEvent
+from gossamer.comm.syncers import quorum
+from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest, next_doublings
+from gossamer.comm.syncers.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.comm.traffic import CONTROL
 
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count

@@ -9,7 +9,7 @@ hears none for long estimates it, so that its rounds end, and it can be saved an
 
 from __future__ import annotations
 
-from gossamer.comm.letters import NOTHING, LetterContext, newest
+from gossamer.comm.syncers.letters import NOTHING, LetterContext, newest
 from gossamer.comm.traffic import CONTROL
 
 _LEFT = "left"  # under which a count has the tokens of learners that are gone

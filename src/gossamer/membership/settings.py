@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from gossamer.members.plan import FIRST_STEP_S
+from gossamer.membership.spec import FIRST_STEP_S
 from gossamer.settings import Settings
 from gossamer.utils.units import Duration
 

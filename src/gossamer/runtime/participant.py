@@ -12,11 +12,11 @@ from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
-from gossamer.members.log import MemberLog
-from gossamer.members.messages import Entry, LeaveCause, Mixing, Role, View
-from gossamer.members.peers import ParticipantTransport, Peers
-from gossamer.members.progress import Progress
-from gossamer.members.standstill import check_sound
+from gossamer.membership.eviction import check_sound
+from gossamer.membership.member_log import MemberLog
+from gossamer.membership.protocol import Entry, LeaveCause, Mixing, Role, View
+from gossamer.runtime.peers import ParticipantTransport, Peers
+from gossamer.runtime.progress import Progress
 
 
 class Stopped(Exception):

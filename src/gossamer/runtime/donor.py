@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import Any
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.donation import Donation, donate
 from gossamer.comm.tags import Tag
 from gossamer.errors import OutOfSync, RunFailed
-from gossamer.members.messages import Entry, View
+from gossamer.membership.protocol import Entry, View
+from gossamer.runtime.state_transfer import Donation, donate
 
 Pack = Callable[[MethodState], Awaitable[Donation]]
 

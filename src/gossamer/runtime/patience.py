@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.mailbox import LOOKS
 from gossamer.comm.tags import QUERY, Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.members.progress import Progress
+from gossamer.runtime.mailbox import LOOKS
+from gossamer.runtime.progress import Progress
 
 _ASKS, _ANSWERS = 0, 1  # phases
 
@@ -42,7 +42,7 @@ class _Seen(NamedTuple):
 
 
 class Patience:
-    """One worker's queries and answers; implements `gossamer.comm.mailbox.Extender`.
+    """One worker's queries and answers; implements `gossamer.runtime.mailbox.Extender`.
 
     Args:
         send: starts the transfer of a message.

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from gossamer.errors import WorkerFaulty
-from gossamer.members.messages import View
-from gossamer.members.plan import Plan
-from gossamer.members.seats import Seat
+from gossamer.membership.protocol import View
+from gossamer.membership.records import Seat
+from gossamer.membership.spec import Plan
 
 Link = tuple[int, int]  # lower index first
 FAULTY = "faulty"  # cause of a loss: its links work, and its peers cannot use its messages

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from gossamer.members.membership import Membership
-from gossamer.members.messages import Event, LogState, Status, View, WorkerStatus
-from gossamer.members.plan import Plan
-from gossamer.members.seats import Seat, rounds_to_go_on_from
-from gossamer.members.standstill import cut_from
+from gossamer.membership.eviction import cut_from
+from gossamer.membership.protocol import Event, LogState, Status, View, WorkerStatus
+from gossamer.membership.records import Seat, rounds_to_go_on_from
+from gossamer.membership.spec import Plan
+from gossamer.membership.state_machine import Membership
 
 SHOWN_AFTER_S = 3.0  # while processes start one after the other, notes change by themselves
 

@@ -1,6 +1,6 @@
 """The messages to one worker, come or waited for: the receiving half of the transport's rules.
 
-Both worlds use it (see `gossamer.comm.transport` for the rules). A message is a `Parcel` from the
+Both worlds use it (see `gossamer.runtime.transport` for the rules). A message is a `Parcel` from the
 moment that it is announced. Its transport fills it and says how that ended; the method takes it.
 """
 
@@ -76,7 +76,7 @@ class Average:
 
 
 class Extender(Protocol):
-    """Extends the waits for peers that make progress; see `gossamer.members.patience`."""
+    """Extends the waits for peers that make progress; see `gossamer.runtime.patience`."""
 
     def hear(self, src: int, tag: Tag, payload: Tensor) -> None:
         """Take a message of the kind `QUERY`."""

@@ -9,16 +9,16 @@ from collections.abc import Coroutine
 from typing import Any, ClassVar
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.donation import Moments, accept
 from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
-from gossamer.members.context import WorkerContext
-from gossamer.members.dismissal import is_dismissed
-from gossamer.members.donor import Donor, join_tag
-from gossamer.members.messages import Entry, Role, View
-from gossamer.members.participant import Participant, Stopped
+from gossamer.membership.drain import is_dismissed
+from gossamer.membership.protocol import Entry, Role, View
 from gossamer.methods.base import Method
 from gossamer.migrations.states import split_residual
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.donor import Donor, join_tag
+from gossamer.runtime.participant import Participant, Stopped
+from gossamer.runtime.state_transfer import Moments, accept
 from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator
