@@ -33,9 +33,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.llama import LlamaShape
+from gossamer.tasks.models.llama import LlamaShape
+from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 INNER_STEPS, CYCLES, WORKERS = 24, 12, 8
 MODEL = LlamaShape(dim=64, num_layers=1, num_heads=1, num_kv_heads=1, ffn_dim=128, max_length=512)

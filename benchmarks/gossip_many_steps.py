@@ -34,9 +34,9 @@ from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.llama import LlamaShape
+from gossamer.tasks.models.llama import LlamaShape
+from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 # A step here stands for two of the 1.5B model: rounds of H = 100 take as long, at half the cost.
 INNER_STEPS, STANDS_FOR, ROUNDS = 50, 2, 10

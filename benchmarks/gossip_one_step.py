@@ -28,9 +28,9 @@ import torch
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.simulate import simulate
-from gossamer.training.llama import LlamaShape
+from gossamer.tasks.models.llama import LlamaShape
+from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 STEPS = 200
 BATCH = 2  # sequences of LENGTH bytes

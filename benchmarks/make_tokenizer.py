@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
-from gossamer.training.text import TextTask
+from gossamer.tasks.text import TextTask
 
 VOCABULARY = 2048
 

@@ -26,9 +26,9 @@ from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.llama import LlamaShape
+from gossamer.tasks.models.llama import LlamaShape
+from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 MODEL = LlamaShape(dim=32, num_layers=1, num_heads=1, num_kv_heads=1, ffn_dim=64, max_length=64)
 RULES: dict[str, dict[str, Any]] = {

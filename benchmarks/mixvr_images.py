@@ -43,8 +43,8 @@ from torch.nn import functional as F
 
 import gossamer as gm
 from gossamer.errors import GossamerError
-from gossamer.training.image_files import LabelledImages, find_images
-from gossamer.training.images import ImageTask, PixelSource
+from gossamer.tasks.data.image_files import LabelledImages, find_images
+from gossamer.tasks.images import ImageTask, PixelSource
 
 BUDGET_S = 150.0  # no further piece is begun after so long
 VALIDATION_IMAGES = 5000

@@ -31,7 +31,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import LocalMixVR, LocalSGD, Method, MinibatchASGD, MinibatchSGD, SlowcalSGD
 from gossamer.outer.double_momentum import theory_momenta
 from gossamer.sim.simulate import simulate
-from gossamer.training.convex import HardConvex
+from gossamer.tasks.convex import HardConvex
 from gossamer.training.settings import Training
 
 PROBLEM: dict[str, Any] = {

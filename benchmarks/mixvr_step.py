@@ -18,7 +18,7 @@ import torch
 
 from gossamer import Measure, TextTask, Training, simulate
 from gossamer.methods import LocalMixVR, LocalSGD, Method
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.task import Task
 
 QUIET = Measure(every=0)

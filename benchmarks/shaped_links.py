@@ -43,9 +43,9 @@ from gossamer.plan.question import build_question
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, missing, shaped_hosts
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 
 WORKERS = 4

@@ -36,7 +36,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.methods import build_method
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.host_memory import return_freed_memory
 

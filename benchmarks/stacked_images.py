@@ -20,8 +20,8 @@ from torch.nn import functional as F
 
 import gossamer as gm
 from gossamer.mixing.merge import mean_of
+from gossamer.tasks.images import ImageTask
 from gossamer.training.engine import Engine
-from gossamer.training.images import ImageTask
 
 IMAGES_MAX = 64  # of one replica in one pass
 

@@ -12,7 +12,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from gossamer import Training
-from gossamer.training.task_settings import TaskSettings
+from gossamer.tasks.settings import TaskSettings
 
 Batch = tuple[Tensor, Tensor]
 

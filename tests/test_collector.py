@@ -13,7 +13,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import PureNoise
+from gossamer.tasks.toy import PureNoise
 from gossamer.utils.gc_tuning import light_collector
 
 

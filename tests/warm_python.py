@@ -137,9 +137,9 @@ def _import_all() -> None:
     import gossamer
     from gossamer.cluster.job import Job
     from gossamer.methods import DiLoCo
-    from gossamer.training.problems import TinyMLP
+    from gossamer.tasks.text import TextTask
+    from gossamer.tasks.toy import TinyMLP
     from gossamer.training.settings import Training
-    from gossamer.training.text import TextTask
     from gossamer.utils.gc_tuning import YOUNG_MAX
 
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):

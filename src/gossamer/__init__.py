@@ -53,12 +53,12 @@ if TYPE_CHECKING:
     from gossamer.sim.faults import Faults
     from gossamer.sim.network import Network
     from gossamer.sim.simulate import SimulationResult
+    from gossamer.tasks.causal_lm import CausalLMTask
+    from gossamer.tasks.images import ImageTask
+    from gossamer.tasks.text import TextTask
     from gossamer.tracking import Tracking
-    from gossamer.training.causal_lm import CausalLMTask
-    from gossamer.training.images import ImageTask
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
-    from gossamer.training.text import TextTask
 
 __version__ = "0.2.0"
 
@@ -131,7 +131,7 @@ _HOMES = {
     "AcceleratedGASLoC": "gossamer.methods",
     "AnytimeSGD": "gossamer.methods",
     "AsyncDiLoCo": "gossamer.methods",
-    "CausalLMTask": "gossamer.training.causal_lm",
+    "CausalLMTask": "gossamer.tasks.causal_lm",
     "ConfigError": "gossamer.errors",
     "Context": "gossamer.comm.context",
     "DAdam": "gossamer.methods",
@@ -145,7 +145,7 @@ _HOMES = {
     "FedAC": "gossamer.methods",
     "GASLoC": "gossamer.methods",
     "GossamerError": "gossamer.errors",
-    "ImageTask": "gossamer.training.images",
+    "ImageTask": "gossamer.tasks.images",
     "Ledger": "gossamer.comm.ledger",
     "LocalDAdam": "gossamer.methods",
     "LocalMixVR": "gossamer.methods",
@@ -166,7 +166,7 @@ _HOMES = {
     "Storm": "gossamer.methods",
     "StreamingDiLoCo": "gossamer.methods",
     "Task": "gossamer.training.task",
-    "TextTask": "gossamer.training.text",
+    "TextTask": "gossamer.tasks.text",
     "Timing": "gossamer.sim.compute",
     "Tracking": "gossamer.tracking",
     "Training": "gossamer.training.settings",

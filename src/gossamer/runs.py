@@ -24,9 +24,9 @@ from gossamer.sim.faults import Faults
 from gossamer.sim.listener import Listener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult
+from gossamer.tasks.settings import SIZES, ProgramSettings
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.training.task_settings import SIZES, ProgramSettings
 from gossamer.utils.dataframes import frame, rounds_of
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ CONSTRUCTORS = {f"torch.{function.__name__}" for function in _device_constructor
 
 # A model is built on the default device, which `Engine` sets to the CPU or to "meta".
 MODELS = {
-    "training/llama.py": {"torch.ones(dim)", "torch.empty(shape.vocab_size, shape.dim)"},
-    "training/problems.py": {"torch.zeros(num_parameters, dtype=dtype)"},
+    "tasks/models/llama.py": {"torch.ones(dim)", "torch.empty(shape.vocab_size, shape.dim)"},
+    "tasks/toy.py": {"torch.zeros(num_parameters, dtype=dtype)"},
 }
 
 

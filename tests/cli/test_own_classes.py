@@ -20,7 +20,7 @@ OWN = """
 from neighbour import RATE
 
 from gossamer.methods import DiLoCo
-from gossamer.training.convex_settings import LeastSquaresSettings
+from gossamer.tasks.convex_settings import LeastSquaresSettings
 
 
 class Mine(DiLoCo):

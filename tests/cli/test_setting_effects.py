@@ -25,8 +25,8 @@ from gossamer.recipe.runtime_support import (
 )
 from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.registry import TASKS
 from gossamer.training.settings import Training
-from gossamer.training.tasks import TASKS
 
 USED, NOTED, REFUSED = "used", "noted", "refused"
 EVERYWHERE = (USED, USED, USED)

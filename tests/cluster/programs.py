@@ -68,8 +68,8 @@ from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.agent import enter_namespace
-from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 

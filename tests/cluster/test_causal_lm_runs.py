@@ -22,7 +22,7 @@ LLAMA = {
 TASK = """
 import os, signal, time
 from pathlib import Path
-from gossamer.training.causal_settings import CausalLMSettings
+from gossamer.tasks.causal_lm import CausalLMSettings
 
 class Fatal(CausalLMSettings):
     def build(self, train):

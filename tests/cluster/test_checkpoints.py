@@ -24,7 +24,7 @@ from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.launch.recipe_session import first_round
 from gossamer.membership.protocol import Entry
 from gossamer.methods import build_method
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, read_sealed

@@ -33,8 +33,8 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
 from gossamer.report.run_folder import RunFolder
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import LOCK

@@ -37,7 +37,7 @@ from gossamer.membership.protocol import Report
 from gossamer.membership.state_machine import Membership
 from gossamer.methods import Method
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_loop.py"

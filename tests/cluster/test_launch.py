@@ -43,7 +43,7 @@ from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import RunFolder
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 
 PATIENCE_S = 240.0

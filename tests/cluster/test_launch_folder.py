@@ -25,7 +25,7 @@ from gossamer.launch.supervisor import parse_event
 from gossamer.methods import build_method
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed, seal
 

@@ -18,8 +18,8 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
-from gossamer.training.problems import TinyMLP
 from harnesses.damage import DAMAGES, damaging
 
 RESULTS, VOTES = 1, 2  # phases of an all-reduce

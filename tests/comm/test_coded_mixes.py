@@ -19,8 +19,8 @@ from gossamer.methods import build_method
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
+from gossamer.tasks.toy import PureNoise
 from gossamer.testing import run_workers
-from gossamer.training.problems import PureNoise
 from gossamer.training.settings import Training
 
 CODECS = ("bf16", "int8", "int4", "int1", "e3m0", "topk:0.1")

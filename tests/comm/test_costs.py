@@ -32,9 +32,9 @@ from gossamer.sim.post import Post
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.sim.world import World
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 
 

@@ -23,8 +23,8 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, Mu2SGD, Storm
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
-from gossamer.training.problems import TinyMLP
 
 SIZE = 3000
 

@@ -34,8 +34,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
-from gossamer.training.problems import TinyMLP
 from harnesses.damage import DAMAGES, Damage, damaging, first_attempt_of
 
 FAULTY = 2

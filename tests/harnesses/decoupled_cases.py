@@ -24,7 +24,7 @@ from gossamer.sim.faults import (
 )
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.draws import Draw

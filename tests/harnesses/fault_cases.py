@@ -31,7 +31,7 @@ from gossamer.sim.faults import (
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import Quadratic
+from gossamer.tasks.toy import Quadratic
 from gossamer.training.settings import Training
 from harnesses.damage import FAULTS, faulty_from
 from harnesses.draws import Draw

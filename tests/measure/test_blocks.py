@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from gossamer.measure.blocks import Block, blocks_of
+from gossamer.training.blocks import Block, blocks_of
 from gossamer.training.layout import ParameterLayout, Slot
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from gossamer.errors import ConfigError
 from gossamer.measure import divergence
 from gossamer.measure.divergence import js_distance, js_distance_matrix, js_divergence_mway
-from gossamer.measure.probes import log_probabilities
+from gossamer.training.probes import log_probabilities
 
 
 def kl_bits(p: np.ndarray, q: np.ndarray) -> float:

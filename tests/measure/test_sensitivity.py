@@ -13,9 +13,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from gossamer.errors import ConfigError
-from gossamer.measure.blocks import Block, blocks_of
 from gossamer.measure.divergence import js_distance
-from gossamer.measure.probes import log_probabilities
 from gossamer.measure.sensitivity import (
     BlockSensitivity,
     SensitivityResult,
@@ -23,7 +21,9 @@ from gossamer.measure.sensitivity import (
     rank_blocks,
     recipe_fragment,
 )
+from gossamer.training.blocks import Block, blocks_of
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.probes import log_probabilities
 
 NUM_WORKERS = 3
 

@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossamer.methods import METHODS
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 
 LONG = 100  # values: more than any counters, and fewer than the model's weights

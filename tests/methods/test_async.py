@@ -19,8 +19,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)

@@ -18,7 +18,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 
 ALONE = ("anytime_sgd", "mu2_sgd", "storm")

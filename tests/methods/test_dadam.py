@@ -16,8 +16,8 @@ from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 ADAMW = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0.1)

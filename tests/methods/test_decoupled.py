@@ -20,8 +20,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import BrokenPath, CrashAt, Faults, Outage
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.listeners import Warnings

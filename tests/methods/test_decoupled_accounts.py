@@ -12,7 +12,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
 from harnesses.decoupled_cases import random_case
 

@@ -23,7 +23,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 

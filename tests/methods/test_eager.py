@@ -15,8 +15,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

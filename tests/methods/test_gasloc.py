@@ -28,9 +28,9 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.problems import PureNoise, TinyMLP, Vector
 from gossamer.training.settings import Training
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)

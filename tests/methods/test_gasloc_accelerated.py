@@ -15,8 +15,8 @@ from gossamer.methods import DSGD, AcceleratedGASLoC, DiLoCo, FactoredGossip, Lo
 from gossamer.mixing.consensus import fastest_gossip
 from gossamer.mixing.topologies import TOPOLOGIES
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.problems import Quadratic, TinyMLP, Vector
 from gossamer.training.settings import Training
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

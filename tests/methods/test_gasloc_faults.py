@@ -17,7 +17,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, TinyMLP, Vector
+from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.training.settings import Training
 
 LR = 0.1

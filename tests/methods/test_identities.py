@@ -16,7 +16,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, FactoredGossip, LocalSGD, Method
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 QUIET = Measure(every=0)

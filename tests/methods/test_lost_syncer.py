@@ -17,7 +17,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.listeners import Warnings
 

@@ -22,8 +22,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.testing.workers import run_workers
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 LR = 0.1

@@ -24,8 +24,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, Partition
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task

@@ -18,7 +18,7 @@ from gossamer.mixing.groups import group_of, pull_of_random_groups, random_group
 from gossamer.mixing.matchings import random_matching
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

@@ -17,7 +17,7 @@ from gossamer.sim.disks import Disk
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 
 SAVED, ROUNDS = 1, 4

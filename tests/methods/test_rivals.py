@@ -36,8 +36,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from stops import assert_same, stopped_again_and_again
 

@@ -21,7 +21,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults, Hang, Outage
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 LR = 0.1

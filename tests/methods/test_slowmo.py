@@ -16,7 +16,7 @@ from gossamer.methods.base import state_of
 from gossamer.methods.rivals.slowmo import SlowMoState
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, TinyMLP
+from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

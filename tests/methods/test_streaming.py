@@ -16,8 +16,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.engine import Engine
-from gossamer.training.problems import PureNoise, TinyMLP
 from gossamer.training.settings import Training
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
@@ -144,7 +144,7 @@ def test_workers_hold_the_same_anchor_whatever_fails() -> None:
 
 
 def test_the_papers_fragments_are_three_layers_each() -> None:
-    from gossamer.training.text import TextTask
+    from gossamer.tasks.text import TextTask
 
     layout = Engine(TextTask(model="llama-1.5b"), SGD, seed=0, total_steps=1, real=False).layout
     method = StreamingDiLoCo()

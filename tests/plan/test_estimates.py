@@ -30,8 +30,8 @@ from gossamer.plan.model import count, planned_model, shape_for
 from gossamer.plan.question import Question, build_question
 from gossamer.plan.sweep import parse_sweep, with_value
 from gossamer.sim.simulate import simulate
+from gossamer.tasks.models.llama import SHAPES, Llama
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.llama import SHAPES, Llama
 
 
 def question(**changes: Any) -> Question:

@@ -15,7 +15,7 @@ from gossamer.methods import AcceleratedGASLoC, GASLoC
 from gossamer.methods.gasloc_first import FirstGASLoC
 from gossamer.migrations.notices import tell
 from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 
 REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld = "cluster"\n'
 THEN = AcceleratedGASLoC(topology="random_pairs", alpha=1.0, gamma=0.5, eta=0.6)

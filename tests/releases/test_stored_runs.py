@@ -20,7 +20,7 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
-from gossamer.training.causal_settings import CausalLMSettings
+from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 
 STORED = Path(__file__).parent / "stored"

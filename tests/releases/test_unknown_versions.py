@@ -19,7 +19,7 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpo
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.tape import Tape
 from gossamer.errors import UnknownVersion
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 
 RECIPE = """
 [task]

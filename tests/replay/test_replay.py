@@ -30,7 +30,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import Quadratic, TinyMLP
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import MUON_MOMENTUM, Training
 
 WORKERS, ROUNDS, INNER_STEPS = 3, 5, 2

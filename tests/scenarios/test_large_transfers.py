@@ -21,7 +21,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, StuckTraining
 from gossamer.sim.network import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import Quadratic
+from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
 
 Start = Callable[..., Cluster]

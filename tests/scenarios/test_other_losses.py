@@ -27,7 +27,7 @@ from gossamer.runtime.context import WorkerContext, _Unsent
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of
 from harnesses.fault_cases import FaultCase, FaultyPeer
 

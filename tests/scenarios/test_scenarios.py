@@ -33,8 +33,8 @@ from gossamer.sim.faults import (
 from gossamer.sim.network import Network
 from gossamer.sim.office import Office
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import PureNoise
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
-from gossamer.training.problems import PureNoise
 from gossamer.training.settings import Training
 from harnesses.fault_cases import FaultCase, Steps
 from harnesses.listeners import Warnings

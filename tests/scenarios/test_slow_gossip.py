@@ -25,7 +25,7 @@ from gossamer.sim.faults import (
 )
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import Quadratic
+from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
 from stops import assert_same, stopped_again_and_again
 

@@ -19,7 +19,7 @@ from gossamer.methods.base import Method
 from gossamer.report.tables import table_cells
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 

@@ -17,7 +17,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults, JoinAt, LeaveAt
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import random_case, with_newcomers

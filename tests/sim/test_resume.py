@@ -42,7 +42,7 @@ from gossamer.sim.faults import (
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import Quadratic, TinyMLP
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed, seal
 from stops import assert_same, stopped_again_and_again

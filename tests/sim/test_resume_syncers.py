@@ -19,7 +19,7 @@ from gossamer.sim.faults import CrashAt, Faults, Hang
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses.accounts import AccountedDiLoCo

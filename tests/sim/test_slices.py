@@ -14,7 +14,7 @@ from gossamer.sim.chaos import YEAR_S, Chaos, Stops
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 

@@ -12,8 +12,8 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training import batched
-from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 

@@ -39,7 +39,7 @@ from gossamer.sim.faults import (
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)

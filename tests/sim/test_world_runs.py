@@ -18,9 +18,9 @@ from gossamer.reproduce.factored_gossip import PAPER, utilisation
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import PureNoise, TinyMLP
+from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 PUBLISHED = {  # percent at 100 and 200 Mbit/s; algorithms: T / (max(T, mix1) + mix2)
     "diloco": (35.9, 52.9),
@@ -199,7 +199,7 @@ import torch; torch.set_num_threads(1)
 from gossamer.methods import FactoredGossip
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.problems import TinyMLP
+from gossamer.tasks.toy import TinyMLP
 s = simulate(method=FactoredGossip(inner_steps=3, mix1="pair"), task=TinyMLP(), workers=5, rounds=4,
              seed={seed}, network=Network(latency="20ms", failure_probability=0.1)).summary
 print(s["trace_hash"], s["parameters_sha256"])

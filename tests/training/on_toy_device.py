@@ -41,14 +41,14 @@ from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.convex import HardConvex
+from gossamer.tasks.finite_sums import LogisticRegression
+from gossamer.tasks.images import ImageTask
+from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.batches import each_tensor, moved
-from gossamer.training.convex import HardConvex
 from gossamer.training.engine import Engine
-from gossamer.training.finite_sums import LogisticRegression
-from gossamer.training.images import ImageTask
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 from gossamer.utils.seeding import torch_stream
 from toy_device import Module, ToyTensor, unset_threads
 

@@ -20,11 +20,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 from gossamer.utils.seeding import torch_stream
 
 CRASH = Faults(crashes=(CrashAt(worker=1, start=0.9, return_after=1.0),))

@@ -25,14 +25,14 @@ import gossamer as gm
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import load_recipe
-from gossamer.training import token_files
-from gossamer.training.causal_lm import CausalLMTask, exported_writer, find_model
-from gossamer.training.corpus import Corpus, Piece, TextFiles
+from gossamer.tasks.causal_lm import CausalLMTask, exported_writer, find_model
+from gossamer.tasks.data import token_files
+from gossamer.tasks.data.corpus import Corpus, Piece, TextFiles
+from gossamer.tasks.data.token_files import open_tokens, tokenize
+from gossamer.tasks.data.tokenizer import Tokenizer, shipped_tokenizer
+from gossamer.tasks.models.llama import SHAPES, LlamaShape
 from gossamer.training.generate import generate
-from gossamer.training.llama import SHAPES, LlamaShape
 from gossamer.training.task import Counts, Exports, Predicts, Prepares, StandsForText, Writes
-from gossamer.training.token_files import open_tokens, tokenize
-from gossamer.training.tokenizer import Tokenizer, shipped_tokenizer
 
 SHAPE = LlamaShape(dim=16, num_layers=2, num_heads=2, num_kv_heads=1, ffn_dim=24, max_length=64)
 LLAMA = {

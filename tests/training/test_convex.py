@@ -18,8 +18,8 @@ from gossamer.methods import LocalSGD
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
-from gossamer.training.convex import BLOCK_STEPS, Convex, HardConvex
-from gossamer.training.finite_sums import FiniteSum, LeastSquares, LogisticRegression
+from gossamer.tasks.convex import BLOCK_STEPS, Convex, HardConvex
+from gossamer.tasks.finite_sums import FiniteSum, LeastSquares, LogisticRegression
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Prepares, Scores, Task
 

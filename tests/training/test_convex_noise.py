@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gossamer.errors import ConfigError
-from gossamer.training.convex import HardConvex
+from gossamer.tasks.convex import HardConvex
 
 
 @pytest.mark.parametrize("noise_power", [0.0, 0.5, 1.0])

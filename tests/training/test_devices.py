@@ -20,14 +20,14 @@ from gossamer.runtime import memory
 from gossamer.runtime.memory import activation_bytes, plan_memory
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import cut, each_tensor, moved
 from gossamer.training.devices import auto_note, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.optimizers import hidden_matrices
-from gossamer.training.problems import Quadratic, TinyMLP
 from gossamer.training.settings import Training
-from gossamer.training.text import TextTask
 
 TESTS = Path(__file__).parents[1]
 

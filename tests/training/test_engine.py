@@ -20,12 +20,12 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, LocalSGD, Method
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
-from gossamer.training.problems import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
-from gossamer.training.text import TextTask
 from gossamer.utils.seeding import derive_seed, torch_stream
 
 AT_THE_END = Measure(every=0)

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
+from gossamer.tasks.models.llama import Llama, LlamaShape
 from gossamer.training.generate import Writer, draw, generate, stream
-from gossamer.training.llama import Llama, LlamaShape
 
 SHAPE = LlamaShape(dim=16, num_layers=1, num_heads=2, num_kv_heads=1, ffn_dim=16, max_length=12)
 

@@ -18,9 +18,9 @@ from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults, SlowPhase
+from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
 from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
-from gossamer.training.problems import Quadratic, TinyMLP, Vector
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task

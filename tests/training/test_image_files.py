@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from gossamer.errors import ConfigError
-from gossamer.training import image_files
-from gossamer.training.idx import read_idx
-from gossamer.training.image_files import CIFAR_TRAIN, find_images
+from gossamer.tasks.data import image_files
+from gossamer.tasks.data.image_files import CIFAR_TRAIN, find_images, read_idx
 
 Bytes = NDArray[np.uint8]
 

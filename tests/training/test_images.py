@@ -21,12 +21,12 @@ from gossamer.methods import DiLoCo, LocalSGD
 from gossamer.recipe.loading import build_recipe, dump_recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.simulate import simulate
-from gossamer.training import images as images_module
+from gossamer.tasks import images as images_module
+from gossamer.tasks.data.image_files import LabelledImages, find_images
+from gossamer.tasks.images import ImageTask, PixelSource
+from gossamer.tasks.models.vision import RESNETS, ConvNet, build_model
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
-from gossamer.training.image_files import LabelledImages, find_images
-from gossamer.training.image_models import RESNETS, ConvNet, build_model
-from gossamer.training.images import ImageTask, PixelSource
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Predicts, Prepares, Scores, Task
 from gossamer.utils.seeding import torch_stream

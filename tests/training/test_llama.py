@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from gossamer.errors import ConfigError
-from gossamer.training.llama import SHAPES, Llama, LlamaShape, RMSNorm, rotate, rotation
+from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape, RMSNorm, rotate, rotation
 
 SMALL = LlamaShape(
     vocab_size=11, dim=16, num_layers=2, num_heads=4, num_kv_heads=2, ffn_dim=24, max_length=32

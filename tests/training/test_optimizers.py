@@ -125,7 +125,7 @@ def test_a_worker_does_not_import_pytorchs_compiler() -> None:
         import sys, torch
         from gossamer.training.optimizers import InnerOptimizer
         from gossamer.training.settings import Training
-        from gossamer.training.text import TextTask
+        from gossamer.tasks.text import TextTask
         with torch.device("meta"):  # as where a recipe is checked
             TextTask(model="llama-nano").build()
         InnerOptimizer(torch.ones(4), torch.ones(4), 2, Training()).step(0.1)

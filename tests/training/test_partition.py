@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.training.partition import (
+from gossamer.tasks.data.partition import (
     _log_gamma_variate,
     permutation,
     split_dirichlet,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.problems import PureNoise, Quadratic, TinyMLP
+from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.task import Batch, Counts, Predicts, Task
 
 

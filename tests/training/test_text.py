@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.llama import SHAPES, LlamaShape
-from gossamer.training.sequences import Shard, Spliced, split_text
+from gossamer.tasks.data.sequences import Shard, Spliced, split_text
+from gossamer.tasks.models.llama import SHAPES, LlamaShape
+from gossamer.tasks.text import TextTask
 from gossamer.training.task import Counts, Predicts, Prepares, Scores
-from gossamer.training.text import TextTask
 
 SHAPE = LlamaShape(dim=8, num_layers=1, num_heads=2, num_kv_heads=1, ffn_dim=8, max_length=64)
 

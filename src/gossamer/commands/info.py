@@ -256,14 +256,14 @@ def _check_data() -> str:
 
 
 def _check_images() -> str:
-    from gossamer.training.image_files import find_images
+    from gossamer.tasks.data.image_files import find_images
 
     train, test = find_images("digits").load()
     return f"digits: {len(train.labels)} to train on, {len(test.labels)} held out"
 
 
 def _fashion_mnist() -> str:
-    from gossamer.training.image_files import FASHION_MNIST_DIR
+    from gossamer.tasks.data.image_files import FASHION_MNIST_DIR
 
     if FASHION_MNIST_DIR.is_dir():
         return str(FASHION_MNIST_DIR)

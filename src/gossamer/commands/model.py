@@ -67,9 +67,9 @@ def sample(
 def _writer_of(run: Path) -> Writer:
     """The averaged model of a run. It needs no data, which may lie on another machine."""
     from gossamer.report.run_folder import RunFolder, read_json_object
-    from gossamer.training.causal_lm import exported_writer
+    from gossamer.tasks.causal_lm import exported_writer
+    from gossamer.tasks.models.llama import SHAPES, Llama
     from gossamer.training.generate import Writer
-    from gossamer.training.llama import SHAPES, Llama
 
     folder = RunFolder(run)
     weights = folder.averaged_model()
@@ -191,8 +191,8 @@ def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Tra
 
 
 def _rank(trained: _Trained) -> SensitivityResult:
-    from gossamer.measure.blocks import blocks_of
     from gossamer.measure.sensitivity import rank_blocks
+    from gossamer.training.blocks import blocks_of
 
     layout = trained.prepared.layout
     return rank_blocks(trained.parameters, layout, _predictor(trained), blocks_of(layout))

@@ -34,8 +34,8 @@ from gossamer.report.comparison import ComparedRun, Comparison
 from gossamer.report.progress import Display, RunProgress
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.listener import StopFlag
+from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.sequences import SequenceTask
 from gossamer.utils.checkpoint_folders import written_aside
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 

@@ -22,7 +22,7 @@ from gossamer.report.comparison import (
     is_comparison,
     label_with,
 )
-from gossamer.training.partition import permutation
+from gossamer.tasks.data.partition import permutation
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.shell import needs_extra
 

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
-from gossamer.measure.blocks import Block
 from gossamer.measure.consensus import worker_mean
 from gossamer.measure.divergence import js_distance
-from gossamer.measure.probes import log_probabilities
+from gossamer.training.blocks import Block
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.probes import log_probabilities
 
 Predict = Callable[[Tensor], Tensor]
 Progress = Callable[[int, int, Block], None]

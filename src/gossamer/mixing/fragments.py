@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossamer.errors import ConfigError
-from gossamer.measure.blocks import blocks_of
+from gossamer.training.blocks import blocks_of
 from gossamer.training.layout import ParameterLayout, Slot, merge
 
 Scheme = Literal["balanced", "layer", "strided"]

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.tasks.models.llama import SHAPES, LlamaShape
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.llama import SHAPES, LlamaShape
 from gossamer.utils.text_files import find_file, read_json_table
 from gossamer.utils.units import parse_count
 

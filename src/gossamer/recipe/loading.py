@@ -28,10 +28,10 @@ from gossamer.settings import Settings, explain
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults import Faults
 from gossamer.sim.network import Network
+from gossamer.tasks.registry import find_task
+from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
-from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
-from gossamer.training.tasks import find_task
 from gossamer.utils.class_loading import located, reference_to
 from gossamer.utils.text_files import find_file, read_text
 from gossamer.utils.units import WITH_UNITS

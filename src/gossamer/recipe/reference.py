@@ -17,7 +17,7 @@ from pydantic_core import to_jsonable_python
 from gossamer.methods import METHODS, Method
 from gossamer.recipe.loading import Recipe
 from gossamer.settings import Settings
-from gossamer.training.tasks import TASKS
+from gossamer.tasks.registry import TASKS
 from gossamer.utils.units import Count, Duration, Rate, write_duration, write_rate
 
 _WIDTH = 100

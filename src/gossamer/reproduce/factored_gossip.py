@@ -14,7 +14,7 @@ from gossamer.reproduce.tuned import Contender
 from gossamer.sim.compute import Timing
 from gossamer.sim.network import Network
 from gossamer.sim.simulate import simulate
-from gossamer.training.text import TextTask
+from gossamer.tasks.text import TextTask
 
 # The published percentages give the ratio of a step's time to the payload, and not both: a step of
 # 2.355 s with bf16 does as well.

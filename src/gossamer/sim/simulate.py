@@ -27,12 +27,12 @@ from gossamer.sim.network import Network
 from gossamer.sim.places import count_places
 from gossamer.sim.run_state import RunState, WorldSettings
 from gossamer.sim.world import World
+from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass
 from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
-from gossamer.training.task_settings import SIZES
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
 from gossamer.utils.seeding import derive_seed

@@ -30,8 +30,8 @@ from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network import Network
 from gossamer.sim.run_state import WorldSettings
 from gossamer.sim.world import World
+from gossamer.tasks.toy import Quadratic
 from gossamer.training.engine import Engine
-from gossamer.training.problems import Quadratic
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 

@@ -20,14 +20,21 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.measure.probes import log_probabilities
 from gossamer.training.batches import cut, moved, shrunk
 from gossamer.training.buffers import BufferLayout
-from gossamer.training.devices import Generators, find_device, host_copy, to_device
+from gossamer.training.devices import (
+    Generators,
+    compile_model,
+    find_device,
+    host_copy,
+    move_model,
+    rounding,
+    to_device,
+)
 from gossamer.training.generate import generate
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.module import compile_model, move_model, rounding
 from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
+from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes

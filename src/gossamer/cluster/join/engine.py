@@ -24,8 +24,8 @@ from gossamer.cluster.join.site import ALONE, Site, described, raisable
 from gossamer.comm.checks import is_finite
 from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.measure.probes import log_probabilities
 from gossamer.runtime.participant import Stopped
+from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica
 
 T = TypeVar("T")

@@ -21,8 +21,8 @@ from rich.console import Console
 from rich.progress import Progress
 
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.training.corpus import Corpus, Piece
-from gossamer.training.tokenizer import Tokenizer
+from gossamer.tasks.data.corpus import Corpus, Piece
+from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_aside
 
 TOKENS = "tokens.bin"

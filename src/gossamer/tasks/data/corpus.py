@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.training.tokenizer import library
+from gossamer.tasks.data.tokenizer import library
 from gossamer.utils.text_files import decode
 
 PACKED: dict[str, Any] = {".xz": lzma.open, ".gz": gzip.open}

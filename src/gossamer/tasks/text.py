@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.training.corpus import open_text
+from gossamer.tasks.data.corpus import open_text
+from gossamer.tasks.data.sequences import SequenceTask
+from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.generate import Writer
-from gossamer.training.llama import SHAPES, Llama, LlamaShape
-from gossamer.training.sequences import SequenceTask
 from gossamer.utils.text_files import decode
 
 _CHECKED_BYTES = 1 << 20  # enough to tell a text from other files

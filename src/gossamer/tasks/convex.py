@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
+from gossamer.tasks.toy import Vector
 from gossamer.training.devices import to_host
-from gossamer.training.problems import Vector
 from gossamer.utils.seeding import torch_stream
 
 BLOCK_STEPS = 64  # steps of a worker whose noise is drawn at a time

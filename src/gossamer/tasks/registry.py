@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.training.causal_settings import CausalLMSettings
-from gossamer.training.convex_settings import (
+from gossamer.tasks.causal_lm import CausalLMSettings
+from gossamer.tasks.convex_settings import (
     HardConvexSettings,
     LeastSquaresSettings,
     LogisticRegressionSettings,
 )
-from gossamer.training.image_settings import ImageSettings
-from gossamer.training.task_settings import ProgramSettings, TaskSettings, TextSettings
+from gossamer.tasks.images import ImageSettings
+from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.utils.class_loading import load_class
 
 TASKS: dict[str, type[TaskSettings]] = {

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.convex import (
+from gossamer.tasks.convex import (
     BLOCK_STEPS,
     Blocks,
     Convex,

@@ -20,8 +20,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.llama import Llama, LlamaShape
-from gossamer.training.tokenizer import Tokenizer, library
+from gossamer.tasks.data.tokenizer import Tokenizer, library
+from gossamer.tasks.models.llama import Llama, LlamaShape
 from gossamer.utils.text_files import read_json_table
 
 CONFIG = "config.json"

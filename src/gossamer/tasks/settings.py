@@ -11,9 +11,9 @@ from pydantic import Field
 
 from gossamer.errors import ConfigError
 from gossamer.settings import Settings
+from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.training.text import TextTask
 from gossamer.utils.text_files import find_file
 
 SHIPPED_TEXTS = ("shakespeare",)

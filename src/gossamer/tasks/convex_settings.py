@@ -9,11 +9,11 @@ import torch
 from pydantic import Field
 
 from gossamer.errors import ConfigError
-from gossamer.training.convex import HardConvex
-from gossamer.training.finite_sums import LeastSquares, LogisticRegression
+from gossamer.tasks.convex import HardConvex
+from gossamer.tasks.finite_sums import LeastSquares, LogisticRegression
+from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
-from gossamer.training.task_settings import TaskSettings
 
 _DTYPES = {"fp32": torch.float32, "fp64": torch.float64}
 
