@@ -31,9 +31,9 @@ from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
+from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
 from harnesses.decoupled_cases import Poisoned, random_case

@@ -30,8 +30,8 @@ from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.models.llama import LlamaShape
 from gossamer.tasks.text import TextTask

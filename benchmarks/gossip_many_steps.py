@@ -32,7 +32,7 @@ import torch
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.models.llama import LlamaShape
 from gossamer.tasks.text import TextTask

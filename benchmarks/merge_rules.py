@@ -24,7 +24,7 @@ from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.models.llama import LlamaShape
 from gossamer.tasks.text import TextTask

@@ -28,8 +28,8 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults, JoinAt, LeaveAt
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import Faults, JoinAt, LeaveAt
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

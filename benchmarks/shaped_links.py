@@ -41,7 +41,7 @@ from gossamer.methods import build_method
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, missing, shaped_hosts

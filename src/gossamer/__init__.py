@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     )
     from gossamer.runs import load, simulate
     from gossamer.sim.compute import Timing
-    from gossamer.sim.faults import Faults
-    from gossamer.sim.network import Network
+    from gossamer.sim.faults.settings import Faults
+    from gossamer.sim.network.links import Network
     from gossamer.sim.simulate import SimulationResult
     from gossamer.tasks.causal_lm import CausalLMTask
     from gossamer.tasks.images import ImageTask
@@ -141,7 +141,7 @@ _HOMES = {
     "DiLoCo": "gossamer.methods",
     "EagerDiLoCo": "gossamer.methods",
     "FactoredGossip": "gossamer.methods",
-    "Faults": "gossamer.sim.faults",
+    "Faults": "gossamer.sim.faults.settings",
     "FedAC": "gossamer.methods",
     "GASLoC": "gossamer.methods",
     "GossamerError": "gossamer.errors",
@@ -157,7 +157,7 @@ _HOMES = {
     "MinibatchASGD": "gossamer.methods",
     "MinibatchSGD": "gossamer.methods",
     "Mu2SGD": "gossamer.methods",
-    "Network": "gossamer.sim.network",
+    "Network": "gossamer.sim.network.links",
     "NoLoCo": "gossamer.methods",
     "SGP": "gossamer.methods",
     "SimulationResult": "gossamer.sim.simulate",

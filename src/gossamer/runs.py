@@ -20,9 +20,9 @@ from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
 from gossamer.sim import simulate as simulator
 from gossamer.sim.checkpoint import saved_history
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, StopFlag
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult
 from gossamer.tasks.settings import SIZES, ProgramSettings
 from gossamer.training.settings import Training

@@ -29,8 +29,8 @@ from gossamer.recipe.overrides import apply_overrides, parse_value
 from gossamer.recipe.validation import prepare
 from gossamer.settings import Settings
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Outage, Partition
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.faults.settings import CrashAt, Faults, Outage, Partition
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.training.settings import Training
 
 HERE = Path.cwd()

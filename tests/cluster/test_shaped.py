@@ -15,7 +15,7 @@ from processes import Cluster, Forge, Process
 import gossamer as gm
 from gossamer.cluster.job import own_configuration
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.testing.namespaces import missing, shaped_hosts
 

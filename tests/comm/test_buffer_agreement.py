@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, Round
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.testing import Outcome, run_workers
 
 

@@ -22,8 +22,8 @@ from gossamer.comm.context import Context, Outgoing, Round
 from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MIN, SEGMENTS_MAX, Pipeline
 from gossamer.errors import CollectiveFailed
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
-from gossamer.sim.post import Post, SimMessage
+from gossamer.sim.network.links import Network
+from gossamer.sim.network.messages import Post, SimMessage
 from gossamer.testing import run_workers
 from gossamer.training.settings import Training
 

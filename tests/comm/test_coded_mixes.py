@@ -17,7 +17,7 @@ from gossamer.comm.push import push_shares
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.mixing.topologies import mixing_graph, parse_topology
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
 from gossamer.testing import run_workers

@@ -27,8 +27,8 @@ from gossamer.comm.segments import (
 from gossamer.errors import CollectiveFailed, DataRace
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CoordinatorRestart, Faults, Hang
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang
+from gossamer.sim.network.links import Network
 from gossamer.testing import run_workers
 
 UNITS = ("worker", "step", "transfer", "collective")

@@ -25,10 +25,10 @@ from gossamer.errors import EncodingError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, DiLoCo, Method, build_method
 from gossamer.runtime.context import WorkerContext
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.compute import Timing
-from gossamer.sim.cuts import Cuts
-from gossamer.sim.faults import CrashAt, Faults
-from gossamer.sim.post import Post
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.network.messages import Post
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.sim.world import World

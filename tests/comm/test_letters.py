@@ -11,10 +11,10 @@ import torch
 from gossamer.comm.context import Outgoing, Tag
 from gossamer.errors import DataRace
 from gossamer.sim.clock import VirtualLoop
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults
-from gossamer.sim.letters import SimLetters
-from gossamer.sim.network import Network, SimNetwork
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.letters import SimLetters
+from gossamer.sim.network.links import Network, SimNetwork
 
 
 class Town:

@@ -18,8 +18,8 @@ from gossamer.errors import DataRace
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CoordinatorRestart, Faults, Hang, Outage, Partition
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang, Outage, Partition
+from gossamer.sim.network.links import Network
 from gossamer.testing import Outcome, run_workers
 
 NAMED = sorted(set(TOPOLOGIES) - {"edges"})

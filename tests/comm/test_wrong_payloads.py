@@ -31,7 +31,7 @@ from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import Donation, accept
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
+from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.tasks.toy import TinyMLP

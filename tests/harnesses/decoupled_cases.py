@@ -12,7 +12,7 @@ from torch import Tensor
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.faults.settings import (
     CrashAt,
     Faults,
     Hang,
@@ -22,7 +22,7 @@ from gossamer.sim.faults import (
     Partition,
     SlowPhase,
 )
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -17,7 +17,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
     CrashAt,
@@ -29,7 +29,7 @@ from gossamer.sim.faults import (
     StuckTraining,
 )
 from gossamer.sim.listener import NullListener
-from gossamer.sim.network import Network, PairLink, WorkerLink
+from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from gossamer.training.settings import Training

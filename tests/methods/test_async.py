@@ -16,8 +16,8 @@ from gossamer.methods import AsyncDiLoCo, DiLoCo, Method
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine

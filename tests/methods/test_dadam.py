@@ -14,7 +14,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DAdam, DataParallel, LocalDAdam, Method
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.layout import ParameterLayout

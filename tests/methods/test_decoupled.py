@@ -15,10 +15,10 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
 from gossamer.methods.decoupled_diloco import EMBEDDINGS
 from gossamer.mixing.schedule import Schedule
-from gossamer.sim.chaos import elastic
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import BrokenPath, CrashAt, Faults, Outage
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.faults.chaos import elastic
+from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Outage
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from gossamer.errors import InvariantViolated
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare

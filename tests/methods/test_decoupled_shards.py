@@ -20,8 +20,8 @@ from gossamer.methods.decoupled_diloco import SyncerState
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.schedule import Schedule
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -15,8 +15,8 @@ from gossamer.methods import DSGD, DataParallel, GASLoC, LocalSGD, Method, SlowM
 from gossamer.migrations.notices import tell
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import Faults, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training

@@ -12,8 +12,8 @@ from torch import Tensor
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, EagerDiLoCo, FactoredGossip, Method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.engine import Engine

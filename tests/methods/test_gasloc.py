@@ -26,7 +26,7 @@ from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Met
 from gossamer.mixing.topologies import parse_topology
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.testing import run_workers

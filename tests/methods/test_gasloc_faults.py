@@ -14,8 +14,8 @@ from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import AcceleratedGASLoC, GASLoC, Method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.training.settings import Training

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from gossamer.measure.settings import Measure
 from gossamer.methods import ADPSGD, DSGD, SGP, A2CiD2, LocalDAdam, Method, NoLoCo, SlowMo
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Hang, Partition
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Partition
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -14,8 +14,8 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, LeaveAt, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

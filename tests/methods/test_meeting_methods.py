@@ -19,8 +19,8 @@ from gossamer.methods import ADPSGD, A2CiD2, Method
 from gossamer.mixing.meetings import chi_of_meetings, meetings_of_round
 from gossamer.mixing.topologies import parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Hang, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.testing.workers import run_workers

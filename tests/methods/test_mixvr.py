@@ -21,8 +21,8 @@ from gossamer.methods import LocalMixVR, LocalSGD, Method, Mu2SGD, Storm
 from gossamer.methods.mu2_sgd import DoubleMomentumState
 from gossamer.outer.double_momentum import theory_momenta
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Partition
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults, Partition
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine

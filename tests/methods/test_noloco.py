@@ -16,7 +16,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import FactoredGossip, Method, NoLoCo
 from gossamer.mixing.groups import group_of, pull_of_random_groups, random_groups
 from gossamer.mixing.matchings import random_matching
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training

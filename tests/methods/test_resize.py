@@ -14,7 +14,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method, build_method
 from gossamer.sim import run_state
 from gossamer.sim.disks import Disk
-from gossamer.sim.faults import CrashAt, Faults
+from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP

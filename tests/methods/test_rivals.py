@@ -33,8 +33,8 @@ from gossamer.methods.base import training_of
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
 from gossamer.recipe.validation import prepare
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine

@@ -18,8 +18,8 @@ from gossamer.methods.base import state_of
 from gossamer.methods.rivals.sgp import SGPState
 from gossamer.mixing.topologies import parse_topology
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults, Hang, Outage
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import Faults, Hang, Outage
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training

@@ -14,7 +14,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DataParallel, DiLoCo, LocalSGD, NoLoCo, SlowMo
 from gossamer.methods.base import state_of
 from gossamer.methods.rivals.slowmo import SlowMoState
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training

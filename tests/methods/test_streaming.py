@@ -13,8 +13,8 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method, StreamingDiLoCo
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.engine import Engine

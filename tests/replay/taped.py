@@ -16,8 +16,9 @@ from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.comm.context import MethodState
 from gossamer.comm.syncers.letters import Letter
 from gossamer.runtime.context import WorkerContext
-from gossamer.sim import letters, syncers
-from gossamer.sim.fault_plan import Crash
+from gossamer.sim import syncers
+from gossamer.sim.faults.schedule import Crash
+from gossamer.sim.network import letters
 from gossamer.sim.worker import SimWorker
 
 MACHINE = {"torch": "any", "threads": 1, "device": "cpu"}

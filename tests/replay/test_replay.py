@@ -27,8 +27,8 @@ from gossamer.replay.tapes import TapedPart, parts_of, read_tapes
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import MUON_MOMENTUM, Training

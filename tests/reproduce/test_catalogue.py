@@ -9,10 +9,10 @@ import pytest
 
 from gossamer import cli
 from gossamer.errors import ConfigError
+from gossamer.reproduce.bandwidth import SETTINGS
 from gossamer.reproduce.catalogue import TABLES, find_tables
 from gossamer.reproduce.findings import Contest, Order
 from gossamer.reproduce.tuned import Results
-from gossamer.sim.bandwidth import SETTINGS
 
 CONTESTS = {name: table.make for name, table in TABLES.items() if isinstance(table.make, Contest)}
 
@@ -74,9 +74,9 @@ def test_decoupled_diloco_has_its_tables_too(
 ) -> None:
     """With few of their cells."""
     monkeypatch.setattr("gossamer.commands.reproduce.usable_cores", lambda: 1)
-    monkeypatch.setattr("gossamer.sim.goodput.CHIPS", (150e3,))
-    monkeypatch.setattr("gossamer.sim.goodput.LEARNERS", ())
-    monkeypatch.setattr("gossamer.sim.bandwidth.SETTINGS", SETTINGS[:1])
+    monkeypatch.setattr("gossamer.reproduce.goodput.CHIPS", (150e3,))
+    monkeypatch.setattr("gossamer.reproduce.goodput.LEARNERS", ())
+    monkeypatch.setattr("gossamer.reproduce.bandwidth.SETTINGS", SETTINGS[:1])
     assert cli.run(["reproduce", "decoupled-diloco", "--json"]) == 0
     goodput, uptime, bandwidth = json.loads(capsys.readouterr().out)["tables"]
     assert goodput["rows"][1]["150k"].endswith("(88)") and "fitted" in uptime["remarks"][-1]

@@ -18,8 +18,8 @@ from test_scenarios import RUN
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, StuckTraining
-from gossamer.sim.network import Network, PairLink, WorkerLink
+from gossamer.sim.faults.settings import CrashAt, Faults, StuckTraining
+from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings

@@ -25,7 +25,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.methods import DiLoCo
 from gossamer.runtime.context import WorkerContext, _Unsent
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, SlowPhase
+from gossamer.sim.faults.settings import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of

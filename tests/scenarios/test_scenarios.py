@@ -21,7 +21,8 @@ from processes import Cluster, Forge, Process
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, GASLoC
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.coordinator import Office
+from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
     CrashAt,
@@ -30,8 +31,7 @@ from gossamer.sim.faults import (
     Outage,
     StuckTraining,
 )
-from gossamer.sim.network import Network
-from gossamer.sim.office import Office
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts

@@ -13,7 +13,7 @@ from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
     CrashAt,
@@ -23,7 +23,7 @@ from gossamer.sim.faults import (
     Outage,
     StuckTraining,
 )
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings

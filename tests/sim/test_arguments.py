@@ -17,7 +17,7 @@ from gossamer.errors import ConfigError, RunFailed
 from gossamer.methods import DiLoCo
 from gossamer.methods.base import Method
 from gossamer.report.tables import table_cells
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica

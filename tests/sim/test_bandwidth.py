@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossamer.sim.bandwidth import (
+from gossamer.reproduce.bandwidth import (
     DATA_PARALLEL,
     FITTED,
     OF_EXPERIMENTS,

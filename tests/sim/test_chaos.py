@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.sim.chaos import Chaos, Stops, elastic, restart
 from gossamer.sim.compute import ComputeModel, Timing
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults, Hang
+from gossamer.sim.faults.chaos import Chaos, Stops, elastic, restart
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults, Hang
 
 S = 1_000_000_000
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from gossamer.errors import ConfigError, InvariantViolated
 from gossamer.sim.clock import NS_PER_S, to_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults
 
 
 def model(

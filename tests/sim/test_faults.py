@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
 from gossamer.sim.clock import NS_PER_S, to_ns
-from gossamer.sim.fault_plan import Crash, FaultPlan, _disjoint, happens
-from gossamer.sim.faults import Faults
-from gossamer.sim.timeline import Window
+from gossamer.sim.faults.schedule import Crash, FaultPlan, _disjoint, happens
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.faults.timeline import Window
 
 HOUR_NS = 3600 * NS_PER_S
 

@@ -10,10 +10,7 @@ import pytest
 from gossamer import cli
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.sim.chaos import Chaos, Stops, elastic
-from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
-from gossamer.sim.goodput import (
+from gossamer.reproduce.goodput import (
     CHIPS,
     PUBLISHED_GOODPUT,
     PUBLISHED_UPTIME,
@@ -21,8 +18,11 @@ from gossamer.sim.goodput import (
     all_stopped_s,
     measure,
 )
-from gossamer.sim.network import Network
-from gossamer.sim.shapes import Shapes
+from gossamer.reproduce.shapes import Shapes
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults.chaos import Chaos, Stops, elastic
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import gossamer.sim.network as network_module
+import gossamer.sim.network.links as network_module
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
@@ -22,11 +22,11 @@ from gossamer.errors import (
     PayloadCorrupt,
 )
 from gossamer.sim.clock import NS_PER_S, VirtualLoop
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults
-from gossamer.sim.flow import RATE_PER_BYTE_PER_S
-from gossamer.sim.network import Flow, Network, SimNetwork
-from gossamer.sim.sharing import (
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
+from gossamer.sim.network.links import Flow, Network, SimNetwork
+from gossamer.sim.network.sharing import (
     _max_min_rates_scalar,
     _max_min_rates_vectorised,
     max_min_rates,

@@ -14,8 +14,8 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo, DiLoCo
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, JoinAt, LeaveAt
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, LeaveAt
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -29,7 +29,7 @@ from gossamer.methods import (
 )
 from gossamer.sim import checkpoint
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
     CrashAt,
@@ -40,7 +40,7 @@ from gossamer.sim.faults import (
     StuckTraining,
 )
 from gossamer.sim.listener import StopFlag
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training

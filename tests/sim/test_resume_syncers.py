@@ -15,9 +15,9 @@ from gossamer.errors import Interrupted
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults, Hang
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang
 from gossamer.sim.listener import NullListener, StopFlag
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

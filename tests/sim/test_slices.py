@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, Method
-from gossamer.sim.chaos import YEAR_S, Chaos, Stops
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults.chaos import YEAR_S, Chaos, Stops
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -25,7 +25,7 @@ from gossamer.methods import (
     StreamingDiLoCo,
 )
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import (
+from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
     CrashAt,
@@ -37,7 +37,7 @@ from gossamer.sim.faults import (
     SlowPhase,
 )
 from gossamer.sim.listener import NullListener
-from gossamer.sim.network import Network, WorkerLink
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training

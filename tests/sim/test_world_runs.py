@@ -16,7 +16,7 @@ from gossamer.mixing.matchings import random_matching
 from gossamer.mixing.matrices import matching_matrix
 from gossamer.reproduce.factored_gossip import PAPER, utilisation
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, TinyMLP
@@ -197,7 +197,7 @@ def test_without_mix1_and_without_a_global_mix2_disagreement_grows_without_bound
 SCRIPT = """
 import torch; torch.set_num_threads(1)
 from gossamer.methods import FactoredGossip
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 s = simulate(method=FactoredGossip(inner_steps=3, mix1="pair"), task=TinyMLP(), workers=5, rounds=4,

@@ -39,7 +39,7 @@ from gossamer.methods import METHODS, Method
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
+from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.convex import HardConvex
 from gossamer.tasks.finite_sums import LogisticRegression

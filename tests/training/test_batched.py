@@ -17,7 +17,7 @@ from gossamer.methods import DiLoCo, LocalSGD, build_method
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import CrashAt, Faults
+from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask

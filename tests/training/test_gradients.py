@@ -17,7 +17,7 @@ from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults, SlowPhase
+from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
 from gossamer.testing import run_workers
 from gossamer.training.engine import Engine

@@ -10,8 +10,8 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.experiments.pool import JobsOption, beside, print_findings, run_cells
 
 if TYPE_CHECKING:
+    from gossamer.reproduce.bandwidth import Setting, System
     from gossamer.reproduce.findings import Findings
-    from gossamer.sim.bandwidth import Setting, System
 
 
 def plan_bandwidth(*, jobs: JobsOption = 2, json: JsonOption = False) -> None:
@@ -36,7 +36,7 @@ def plan_bandwidth(*, jobs: JobsOption = 2, json: JsonOption = False) -> None:
 
 def computed(*, jobs: int) -> dict[str, Any]:
     """Return all cells as JSON."""
-    from gossamer.sim.bandwidth import (
+    from gossamer.reproduce.bandwidth import (
         DATA_PARALLEL,
         FITTED,
         OF_EXPERIMENTS,
@@ -56,7 +56,7 @@ def computed(*, jobs: int) -> dict[str, Any]:
 
 def findings(content: dict[str, Any]) -> list[Findings]:
     """Return a table of `computed` cells for each setting."""
-    from gossamer.sim.bandwidth import FITTED, OF_EXPERIMENTS, SETTINGS
+    from gossamer.reproduce.bandwidth import FITTED, OF_EXPERIMENTS, SETTINGS
 
     *tables, last = (_table(setting, content["cells"]) for setting in SETTINGS)
     worst, fitted = content["largest_deviation"], FITTED["bf16"]
@@ -75,7 +75,7 @@ def findings(content: dict[str, Any]) -> list[Findings]:
 def _content(
     found: Mapping[tuple[str, Setting], tuple[float, ...]], systems: Mapping[str, System]
 ) -> dict[str, Any]:
-    from gossamer.sim.bandwidth import DATA_PARALLEL, UTILISATIONS, published
+    from gossamer.reproduce.bandwidth import DATA_PARALLEL, UTILISATIONS, published
 
     rows: list[dict[str, Any]] = []
     for (name, setting), bandwidths in found.items():

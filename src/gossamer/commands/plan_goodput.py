@@ -15,7 +15,7 @@ from gossamer.experiments.pool import JobsOption, beside, print_findings, run_ce
 
 if TYPE_CHECKING:
     from gossamer.reproduce.findings import Findings
-    from gossamer.sim.goodput import Cell, Measured
+    from gossamer.reproduce.goodput import Cell, Measured
 
 _MEASURES = ("goodput", "uptime")
 _STEP_TIME, _LEARNER_STEPS = "10s", 8000
@@ -79,7 +79,7 @@ def computed(
     jobs: int,
 ) -> dict[str, Any]:
     """Return the cells as JSON, by default the paper's; see `plan_goodput`."""
-    from gossamer.sim.goodput import CHIPS, LEARNERS, Cell, measure
+    from gossamer.reproduce.goodput import CHIPS, LEARNERS, Cell, measure
 
     columns = [_count(text) for text in chips] if chips else list(CHIPS)
     cells = [
@@ -120,8 +120,8 @@ def _parsed(option: str, parse: Callable[[object], float], text: str) -> float:
 
 
 def _content(cells: Mapping[Cell, Measured]) -> dict[str, Any]:
-    from gossamer.sim.chaos import elastic, restart
-    from gossamer.sim.goodput import PUBLISHED_GOODPUT, PUBLISHED_UPTIME
+    from gossamer.reproduce.goodput import PUBLISHED_GOODPUT, PUBLISHED_UPTIME
+    from gossamer.sim.faults.chaos import elastic, restart
 
     rows = [
         {

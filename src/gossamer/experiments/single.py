@@ -23,7 +23,7 @@ from gossamer.report.progress import Display
 from gossamer.report.run_folder import FolderListener, RunFolder
 from gossamer.runtime.memory import plan_memory
 from gossamer.sim.listener import Listener, StopFlag
-from gossamer.sim.places import count_places
+from gossamer.sim.run_state import count_places
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout

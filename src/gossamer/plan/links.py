@@ -8,7 +8,7 @@ from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import read_network
-from gossamer.sim.network import Network, PairLink, WorkerLink
+from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.utils.units import parse_rate, units_needed
 
 Matrix = Sequence[Sequence[float]]

@@ -15,7 +15,7 @@ from gossamer.plan.links import network_of, slowest_link, without
 from gossamer.plan.model import PlannedModel, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import PayloadDtype, Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0

@@ -7,7 +7,7 @@ import math
 from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
 from gossamer.plan.question import Question
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.utils.units import (
     format_count,
     parse_count,

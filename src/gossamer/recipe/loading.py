@@ -26,8 +26,8 @@ from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_re
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.settings import Settings, explain
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
-from gossamer.sim.network import Network
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.links import Network
 from gossamer.tasks.registry import find_task
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.tracking import TrackerName

@@ -11,8 +11,8 @@ from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.runtime_support import refuse_simulated
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.places import count_places
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.run_state import count_places
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task
 

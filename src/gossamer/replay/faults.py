@@ -12,7 +12,7 @@ from typing import NamedTuple
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.membership.protocol import LEAD_ROUNDS
 from gossamer.replay.tapes import TapedPart
-from gossamer.sim.faults import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt
+from gossamer.sim.faults.settings import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt
 
 _LINK_ERRORS = ("LinkFailed", "TimedOut")  # of a peer that lives: its link carries nothing
 

@@ -12,7 +12,7 @@ from gossamer.reproduce.findings import (
 )
 from gossamer.reproduce.tuned import Contender
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.text import TextTask
 

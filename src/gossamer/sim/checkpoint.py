@@ -52,10 +52,9 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import persistence as stored
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
-from gossamer.sim.flow import Flow
-from gossamer.sim.lifetime import Absence, Lifetime
-from gossamer.sim.post import flow_from_json, flow_to_json, of_earlier_round
-from gossamer.sim.run_state import RunState
+from gossamer.sim.network.flow import Flow
+from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
+from gossamer.sim.run_state import Absence, Lifetime, RunState
 from gossamer.training.devices import host_copy
 from gossamer.utils.checkpoint_folders import (
     STATE,

@@ -18,7 +18,7 @@ from pydantic import Field, model_validator
 from gossamer.errors import ConfigError, check
 from gossamer.settings import Settings
 from gossamer.sim.clock import to_ns
-from gossamer.sim.fault_plan import FaultPlan
+from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.utils.seeding import stream
 from gossamer.utils.units import Count, Duration
 

@@ -12,6 +12,7 @@ import torch
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import places_of, progress_of, put_back
+from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
 from gossamer.membership.records import LEFT_IN_ORDER
@@ -19,22 +20,56 @@ from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import Plan
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.runtime.progress import Progress
 from gossamer.runtime.state_transfer import Moments
-from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
 from gossamer.sim.disks import Disk
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults
-from gossamer.sim.letters import SimLetters
-from gossamer.sim.lifetime import Absence, Lifetime
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
-from gossamer.sim.network import Network, SimNetwork
-from gossamer.sim.places import count_places
-from gossamer.sim.post import Post
+from gossamer.sim.network.letters import SimLetters
+from gossamer.sim.network.links import Network, SimNetwork
+from gossamer.sim.network.messages import Post
+from gossamer.sim.network.transport import SimCarrier
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
 from gossamer.utils.seeding import derive_seed
+
+
+@dataclass
+class Absence:
+    """A worker's absence: its reason, and when it ends (nanoseconds; None: never)."""
+
+    return_ns: int | None
+    reason: str
+
+
+@dataclass
+class Lifetime(Progress):
+    """A worker's work over all its processes; times in nanoseconds of virtual time."""
+
+    alive_since_ns: int | None = None
+    alive_ns: int = 0  # of earlier processes
+    finished_ns: int | None = None
+
+    def ends(self, now_ns: int) -> None:
+        """Note that its process ends now."""
+        if self.alive_since_ns is not None:
+            self.alive_ns += now_ns - self.alive_since_ns
+            self.alive_since_ns = None
+
+
+def count_places(method: Method, num_workers: int, faults: Faults) -> int:
+    """Return how many places a run has. Raises `ConfigError` where its workers cannot be more."""
+    newcomers = len(faults.join_times)
+    if newcomers and not method.takes_newcomers:
+        raise ConfigError(
+            f"faults.joins: the workers of {method.name} need each other in every round, so their "
+            f"number is fixed by train.workers; learners can join runs of decoupled_diloco"
+        )
+    return num_workers + method.num_syncers + newcomers
+
 
 DEADLINE_FLOOR_S = 60.0
 

@@ -21,11 +21,10 @@ from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.sim.checkpoint import load_checkpoint
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
-from gossamer.sim.network import Network
-from gossamer.sim.places import count_places
-from gossamer.sim.run_state import RunState, WorldSettings
+from gossamer.sim.network.links import Network
+from gossamer.sim.run_state import RunState, WorldSettings, count_places
 from gossamer.sim.world import World
 from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass

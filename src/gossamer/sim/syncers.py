@@ -12,13 +12,12 @@ from typing import Any, TypeVar
 
 from gossamer.comm.state import settle
 from gossamer.errors import RunFailed
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.checkpoint import SavedPlace
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
-from gossamer.sim.contexts import new_context
-from gossamer.sim.cuts import Cuts
-from gossamer.sim.fault_plan import Crash
-from gossamer.sim.lifetime import Absence
-from gossamer.sim.run_state import RunState
+from gossamer.sim.context import new_context
+from gossamer.sim.faults.schedule import Crash
+from gossamer.sim.run_state import Absence, RunState
 
 T = TypeVar("T")
 

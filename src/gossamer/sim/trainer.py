@@ -9,8 +9,8 @@ from torch import Tensor
 
 from gossamer.comm.context import TrainReport
 from gossamer.errors import NonFiniteError
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.clock import sleep_until_ns
-from gossamer.sim.cuts import Cuts
 from gossamer.sim.run_state import RunState
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.replica import Replica

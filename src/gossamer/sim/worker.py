@@ -25,11 +25,11 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.state_transfer import Donation, pack
 from gossamer.runtime.worker import Worker
-from gossamer.sim.carrier import SimCarrier
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.clock import sleep_until_ns
-from gossamer.sim.contexts import new_context, patience_of
-from gossamer.sim.cuts import Cuts
-from gossamer.sim.office import Office
+from gossamer.sim.context import new_context, patience_of
+from gossamer.sim.coordinator import Office
+from gossamer.sim.network.transport import SimCarrier
 from gossamer.sim.run_state import RunState
 from gossamer.utils.seeding import derive_seed
 

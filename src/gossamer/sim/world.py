@@ -12,16 +12,15 @@ from typing import Any
 from gossamer.comm.state import below, put_back
 from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, WorkerFaulty
 from gossamer.membership.views import note_of
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
-from gossamer.sim.contexts import patience_of
-from gossamer.sim.cuts import Cuts
+from gossamer.sim.context import patience_of
+from gossamer.sim.coordinator import Office
 from gossamer.sim.ending import Ending
-from gossamer.sim.fault_plan import Crash
-from gossamer.sim.lifetime import Absence
+from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.listener import Listener, StopFlag
-from gossamer.sim.office import Office
-from gossamer.sim.run_state import RunState, WorldSettings
+from gossamer.sim.run_state import Absence, RunState, WorldSettings
 from gossamer.sim.syncers import Syncers, until_crash
 from gossamer.sim.worker import SimWorker
 from gossamer.training.engine import Engine

@@ -9,13 +9,13 @@ from typing import Any
 from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
 from gossamer.runtime.transport import Transport
-from gossamer.sim.carrier import SimCarrier
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns
-from gossamer.sim.fault_plan import FaultPlan
-from gossamer.sim.faults import Faults
-from gossamer.sim.letters import SimLetters
-from gossamer.sim.network import Network, SimNetwork
-from gossamer.sim.post import Post
+from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.letters import SimLetters
+from gossamer.sim.network.links import Network, SimNetwork
+from gossamer.sim.network.messages import Post
+from gossamer.sim.network.transport import SimCarrier
 
 _LOOK_NS = 10_000_000  # how often the network looks whether a link was cut
 

@@ -25,9 +25,9 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import NullListener, StopFlag
-from gossamer.sim.network import Network
+from gossamer.sim.network.links import Network
 from gossamer.sim.run_state import WorldSettings
 from gossamer.sim.world import World
 from gossamer.tasks.toy import Quadratic

@@ -29,9 +29,9 @@ from gossamer.errors import (
 from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.settings import Settings
 from gossamer.sim.clock import VirtualLoop, to_ns
-from gossamer.sim.fault_plan import FaultPlan, happens
-from gossamer.sim.flow import RATE_PER_BYTE_PER_S, WORK_PER_BYTE, Flow, FlowState
-from gossamer.sim.sharing import max_min_rates
+from gossamer.sim.faults.schedule import FaultPlan, happens
+from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S, WORK_PER_BYTE, Flow, FlowState
+from gossamer.sim.network.sharing import max_min_rates
 from gossamer.utils.units import Duration, Rate
 
 __all__ = ["Flow", "Network", "PairLink", "SimNetwork", "WorkerLink"]

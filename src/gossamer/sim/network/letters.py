@@ -20,9 +20,9 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
 from gossamer.runtime.letterbox import Letterbox, LetterKey
-from gossamer.sim.flow import Flow, FlowState
-from gossamer.sim.network import SimNetwork
-from gossamer.sim.post import digest, flow_from_json, flow_to_json
+from gossamer.sim.network.flow import Flow, FlowState
+from gossamer.sim.network.links import SimNetwork
+from gossamer.sim.network.messages import digest, flow_from_json, flow_to_json
 
 
 @dataclass(eq=False, slots=True)

@@ -8,7 +8,7 @@ from gossamer.comm.context import MethodState, Outgoing
 from gossamer.membership.member_log import MemberLog
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
-from gossamer.sim.cuts import Cuts
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer
 

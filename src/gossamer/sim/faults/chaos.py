@@ -26,8 +26,8 @@ from typing import Self
 from pydantic import Field, model_validator
 
 from gossamer.settings import Settings
+from gossamer.sim.faults.timeline import Timeline, Window, exponential_ns
 from gossamer.sim.scheduled import to_ns
-from gossamer.sim.timeline import Timeline, Window, exponential_ns
 from gossamer.utils.units import Count, Duration
 
 YEAR_S = 365.0 * 86400.0

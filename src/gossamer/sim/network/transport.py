@@ -13,8 +13,8 @@ from gossamer.comm.tags import PRESENCE, RENEWAL, Tag
 from gossamer.errors import CommError
 from gossamer.runtime.mailbox import Average, Mailbox
 from gossamer.runtime.transport import Transport
-from gossamer.sim.letters import SimLetters
-from gossamer.sim.post import Post, SimMessage
+from gossamer.sim.network.letters import SimLetters
+from gossamer.sim.network.messages import Post, SimMessage
 
 Weigh = Callable[[Outgoing], int]
 Note = Callable[[int, str, object, Tag, object], None]

@@ -15,12 +15,12 @@ from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.sim.chaos import Chaos, Stops, elastic, restart
+from gossamer.reproduce.shapes import Shapes
 from gossamer.sim.clock import to_ns
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults import Faults
-from gossamer.sim.network import Network, WorkerLink
-from gossamer.sim.shapes import Shapes
+from gossamer.sim.faults.chaos import Chaos, Stops, elastic, restart
+from gossamer.sim.faults.settings import Faults
+from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 
 CHIPS = (150e3, 300e3, 600e3, 1.2e6, 2.4e6)

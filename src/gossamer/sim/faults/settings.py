@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Literal, Self
 from pydantic import Field, model_validator
 
 from gossamer.settings import Settings
-from gossamer.sim.chaos import Chaos
+from gossamer.sim.faults.chaos import Chaos
 from gossamer.utils.units import Duration, format_duration
 
 _WORKER = Field(ge=0, description="index of the worker")

@@ -21,7 +21,7 @@ from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
 from gossamer.runtime.mailbox import Mailbox, Parcel
 from gossamer.sim.clock import VirtualLoop, to_ns
-from gossamer.sim.network import Flow, SimNetwork
+from gossamer.sim.network.links import Flow, SimNetwork
 
 
 def of_earlier_round(tag: Tag, round_index: int) -> bool:

@@ -17,9 +17,9 @@ from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
+from gossamer.reproduce.shapes import Shapes
 from gossamer.sim.compute import Timing
-from gossamer.sim.network import Network
-from gossamer.sim.shapes import Shapes
+from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.sim.trainer import FORWARD_SHARE
 

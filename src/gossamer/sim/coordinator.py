@@ -26,8 +26,8 @@ from gossamer.membership.records import SPOILT, next_expiry
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import view_of
+from gossamer.sim.boundaries import Cuts
 from gossamer.sim.clock import to_ns
-from gossamer.sim.cuts import Cuts
 from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState
 

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from gossamer.errors import ConfigError
-from gossamer.sim.chaos import Stops
 from gossamer.sim.clock import to_ns
-from gossamer.sim.faults import Faults, Lasting, OfWorker, Partition, SlowPhase
-from gossamer.sim.timeline import SPAN, Timeline, Window, draw, exponential_ns
+from gossamer.sim.faults.chaos import Stops
+from gossamer.sim.faults.settings import Faults, Lasting, OfWorker, Partition, SlowPhase
+from gossamer.sim.faults.timeline import SPAN, Timeline, Window, draw, exponential_ns
 from gossamer.utils.units import format_duration
 
 
