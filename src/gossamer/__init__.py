@@ -6,16 +6,17 @@ result = gm.simulate(method=gm.FactoredGossip(inner_steps=20), task=gm.TextTask(
 
 from __future__ import annotations
 
-import os
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from gossamer.migrations.modules import keep_old_paths
+from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 
 if TYPE_CHECKING:
     from gossamer.cluster.join.run import join
     from gossamer.comm.context import Context, MethodState
     from gossamer.comm.ledger import Ledger
-    from gossamer.errors import ConfigError, GossamerError
+    from gossamer.errors import ConfigError, GossamerError, Interrupted
     from gossamer.measure.settings import Measure
     from gossamer.methods import (
         ADPSGD,
@@ -51,10 +52,12 @@ if TYPE_CHECKING:
     from gossamer.runs import load, simulate
     from gossamer.sim.compute import Timing
     from gossamer.sim.faults.settings import Faults
+    from gossamer.sim.listener import Listener, StopFlag
     from gossamer.sim.network.links import Network
     from gossamer.sim.simulate import SimulationResult
     from gossamer.tasks.causal_lm import CausalLMTask
     from gossamer.tasks.images import ImageTask
+    from gossamer.tasks.settings import TaskSettings
     from gossamer.tasks.text import TextTask
     from gossamer.tracking import Tracking
     from gossamer.training.settings import Training
@@ -62,14 +65,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 
-# gRPC reads these when it is imported, perhaps by a package that is imported after this one. What a
-# user has set counts. What its core writes on every refused handshake would let strangers fill a
-# terminal; what matters is in the typed errors.
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-# A data loader forks processes in the middle of a run. They never use gRPC, and its own work there
-# ends one in seven by a segmentation fault (grpc/grpc#32992).
-_grpc_may_crash_forks = "grpc" in sys.modules and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+keep_old_paths()
 
 __all__ = [
     "ADPSGD",
@@ -93,7 +89,9 @@ __all__ = [
     "GASLoC",
     "GossamerError",
     "ImageTask",
+    "Interrupted",
     "Ledger",
+    "Listener",
     "LocalDAdam",
     "LocalMixVR",
     "LocalMomentum",
@@ -109,9 +107,11 @@ __all__ = [
     "SimulationResult",
     "SlowMo",
     "SlowcalSGD",
+    "StopFlag",
     "Storm",
     "StreamingDiLoCo",
     "Task",
+    "TaskSettings",
     "TextTask",
     "Timing",
     "Tracking",
@@ -146,7 +146,9 @@ _HOMES = {
     "GASLoC": "gossamer.methods",
     "GossamerError": "gossamer.errors",
     "ImageTask": "gossamer.tasks.images",
+    "Interrupted": "gossamer.errors",
     "Ledger": "gossamer.comm.ledger",
+    "Listener": "gossamer.sim.listener",
     "LocalDAdam": "gossamer.methods",
     "LocalMixVR": "gossamer.methods",
     "LocalMomentum": "gossamer.methods",
@@ -163,9 +165,11 @@ _HOMES = {
     "SimulationResult": "gossamer.sim.simulate",
     "SlowMo": "gossamer.methods",
     "SlowcalSGD": "gossamer.methods",
+    "StopFlag": "gossamer.sim.listener",
     "Storm": "gossamer.methods",
     "StreamingDiLoCo": "gossamer.methods",
     "Task": "gossamer.training.task",
+    "TaskSettings": "gossamer.tasks.settings",
     "TextTask": "gossamer.tasks.text",
     "Timing": "gossamer.sim.compute",
     "Tracking": "gossamer.tracking",

@@ -51,7 +51,7 @@ class HeldCopies:
 
 @asynccontextmanager
 async def transports(count: int, keepalive_s: float = 20.0) -> AsyncIterator[list[GrpcTransport]]:
-    copiers = [Copier(torch.device("meta"), ProcessProgress()) for _ in range(count)]
+    copiers = [Copier(torch.device("meta"), ProcessProgress().run) for _ in range(count)]
     limits = Limits(keepalive=keepalive_s)
     ends = [
         GrpcTransport(i, "0" * 32, listen="127.0.0.1:0", credentials=None, limits=limits, copier=c)

@@ -447,7 +447,7 @@ def test_a_loop_of_ones_own_on_the_device(is_default: bool, tmp_path: Path) -> N
 
 def test_a_long_payload_goes_to_the_device_and_back_in_pieces() -> None:
     values, progress = torch.arange(9_000_001, dtype=torch.float32), ProcessProgress()
-    copier = Copier(torch.device("toy", 0), progress)
+    copier = Copier(torch.device("toy", 0), progress.run)
 
     async def made(copy: Tensor | Copy) -> Tensor:
         assert isinstance(copy, Copy)

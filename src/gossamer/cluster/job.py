@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
+
+from torch import Tensor
 
 from gossamer.cluster.storage.results import FINAL, write_final
 from gossamer.membership.spec import KEEPALIVE_S
@@ -15,11 +17,87 @@ from gossamer.runtime.memory import free_bytes, plan_memory
 from gossamer.runtime.state_transfer import Moments
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 
 DEADLINE_S = 120.0  # unless the recipe's network.deadline says otherwise
+
+
+class StepEngine(Protocol):
+    """The training of a process: a recipe's `Engine`, or the user's own loop."""
+
+    def new_replicas(self, count: int, /) -> tuple[object, list[Replica]]:
+        """Return new replicas with the model's first values, after their common storage."""
+
+    def scratch(self) -> Tensor:
+        """Return a vector [P] that the method may use between two trainings."""
+
+    def train(
+        self, replica: Replica, num_steps: int, /, *, on_step: Callable[[], None]
+    ) -> TrainReport:
+        """Do inner steps, and call `on_step` after each."""
+
+    def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor, /) -> Tensor:
+        """Return the log-probabilities of the model with these values on the probe batch."""
+
+
+class Work(Protocol):
+    """The job of a process: a recipe's `Job`, or that of the user's own loop; see `Job`."""
+
+    @property
+    def method(self) -> Method:
+        """Return the method."""
+
+    @property
+    def training(self) -> Training:
+        """Return the settings of the training."""
+
+    @property
+    def seed(self) -> int:
+        """Return the run's seed."""
+
+    @property
+    def deadline_s(self) -> float:
+        """Return the time after which a worker without progress is lost."""
+
+    @property
+    def keepalive_s(self) -> float:
+        """Return the time after which a silent connection is lost."""
+
+    @property
+    def step_time_s(self) -> float:
+        """Return the least time of an inner step."""
+
+    @property
+    def moments(self) -> Moments:
+        """Return whose moments a joiner takes."""
+
+    @property
+    def checkpoint_every(self) -> int:
+        """Return the rounds between checkpoints."""
+
+    @property
+    def tape(self) -> bool:
+        """Return whether the process writes an event tape."""
+
+    @property
+    def result(self) -> str:
+        """Return the name of the trained model in a worker's folder."""
+
+    @property
+    def starts_differ(self) -> bool:
+        """Return whether workers may begin with different weights."""
+
+    @property
+    def configuration(self) -> dict[str, Any]:
+        """Return what all processes of the run must have in common."""
+
+    def build_engine(self) -> StepEngine:
+        """Return what trains the model. Raises `ConfigError`."""
+
+    def write_model(self, root: Path, replica: Replica) -> None:
+        """Write the trained model to a worker's folder."""
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import zlib
 from collections.abc import Sequence
 
@@ -12,21 +11,11 @@ from torch import Tensor
 
 from gossamer.errors import PayloadCorrupt
 from gossamer.training.devices import to_host
+from gossamer.utils.tensors import is_finite
 
 _FEW = 2048  # values
-_VERY_FEW = 64  # of them Python's sum is the faster one
 _PLAIN_TYPES = (torch.float32, torch.float64, torch.uint8)  # of them numpy makes arrays
 EQUALS_LEAST = 16  # values of two vectors that are not equal by chance, however coarse their codec
-
-
-def is_finite(values: Tensor) -> bool:
-    """Return whether all values are finite; on tensors without storage, yes."""
-    if values.is_meta or values.numel() == 0 or not values.is_floating_point():
-        return True
-    # The sum is finite unless a value is not, or the sum overflows: only then look at each.
-    is_short = values.is_cpu and values.dim() == 1 and values.numel() <= _VERY_FEW
-    total = sum(values.tolist()) if is_short else values.sum().item()
-    return math.isfinite(total) or bool(torch.isfinite(values).all())
 
 
 def checksum(values: Tensor) -> int:

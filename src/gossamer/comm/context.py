@@ -23,6 +23,7 @@ from gossamer.comm.ledger import own_bytes
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
+from gossamer.training.replica import TrainReport
 
 if TYPE_CHECKING:
     from gossamer.comm.coding import Encoding
@@ -92,15 +93,6 @@ class MethodState:
             "this syncer has no checkpoint of the run, and its method cannot start again from a "
             "worker's values; start it where its folder is (--out)"
         )
-
-
-@dataclass(frozen=True, slots=True)
-class TrainReport:
-    """The result of `Context.train`: inner steps, mean loss (NaN without numerics), samples."""
-
-    num_steps: int
-    loss: float
-    num_samples: int
 
 
 @dataclass(slots=True, eq=False)  # not frozen: there is one for each message, made much faster

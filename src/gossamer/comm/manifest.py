@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 
 from gossamer.codec.logarithm import log_bytes, log_decoded, log_encoded
-from gossamer.comm.checks import is_finite
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import EncodingError
 from gossamer.training.devices import to_host
 from gossamer.training.layout import blocks_of
+from gossamer.utils.tensors import is_finite
 
 PART_VALUES = 1 << 22
 """What is sent at a time, and held besides the state."""

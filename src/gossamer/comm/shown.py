@@ -7,11 +7,12 @@ from contextlib import contextmanager
 
 from torch import Tensor
 
-from gossamer.comm.checks import check_norms, is_finite
+from gossamer.comm.checks import check_norms
 from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
+from gossamer.utils.tensors import is_finite
 
 
 def check_finite(ctx: Context, values: Tensor, what: str) -> None:

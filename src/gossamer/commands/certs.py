@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, print_json, print_note
+from gossamer.commands.options import JsonOption, print_json
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import needs_extra
+from gossamer.utils.shell import needs_extra, print_note
 
 
 def certs(

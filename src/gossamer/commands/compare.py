@@ -21,11 +21,10 @@ from gossamer.commands.options import (
     SetOption,
     print_files,
     print_json,
-    print_note,
 )
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.experiments.pool import usable_cores
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
     from rich.console import Console

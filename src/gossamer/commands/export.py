@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, print_json, print_note
+from gossamer.commands.options import JsonOption, print_json
+from gossamer.utils.shell import print_note
 
 
 def export(

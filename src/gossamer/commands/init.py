@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, complete_from, print_json, print_note
+from gossamer.commands.options import JsonOption, complete_from, print_json
 from gossamer.errors import ConfigError, nearest
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 _DATA = Path(__file__).parents[1] / "data"
 EXAMPLES = "examples"  # the programs that the documentation speaks of

@@ -16,13 +16,12 @@ from gossamer.commands.options import (
     SetOption,
     print_files,
     print_json,
-    print_note,
 )
 from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
+from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from torch import Tensor

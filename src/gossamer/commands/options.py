@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 
 def complete_from(names: Callable[[], Iterable[str]]) -> Callable[[str], list[str]]:
@@ -99,8 +99,3 @@ def print_json(content: dict[str, Any]) -> None:
 def print_files(folder: Path) -> None:
     """Say where a run's or comparison's files are, and how to look at them."""
     print_note(f"files: {folder}; next: {gossamer_command('report', folder)}")
-
-
-def print_note(message: str) -> None:
-    """A line for people that is not the result: on stderr."""
-    sys.stderr.write(message + "\n")

@@ -16,10 +16,10 @@ from gossamer.commands.options import (
     complete_from,
     method_names,
     print_json,
-    print_note,
 )
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import cores_to_fork_on, run_cells
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.commands.options import JsonOption, check_ending, print_json, print_note
+from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.commands.processes import CertsOption, require_cluster_extra
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -9,7 +9,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -23,15 +23,14 @@ from gossamer.commands.options import (
     RecipeArgument,
     SetOption,
     print_json,
-    print_note,
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import SETTINGS, of_own_loops
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.files import refuse_url
-from gossamer.utils.shell import gossamer_command, needs_extra
-from gossamer.utils.signals import handling_signals
+from gossamer.utils.shell import gossamer_command, needs_extra, print_note
+from gossamer.utils.signals import signals_call
 
 if TYPE_CHECKING:
     from gossamer.cluster.net.channels import ProcessLink
@@ -477,17 +476,3 @@ def require_cluster_extra(extra: str = "cluster") -> None:
     with needs_extra(extra, "a cluster run"):
         import cryptography  # noqa: F401
         import grpc  # noqa: F401
-
-
-@contextlib.contextmanager
-def signals_call(stop: Callable[[], None], *, aborts: bool = True) -> Iterator[None]:
-    """Let the signals that stop a command call `stop` in the running loop; see `handling_signals`.
-
-    The second one ends the process at once if it `aborts`. A launched process does not, as it may
-    get one signal from the system and one from its launcher.
-    """
-    loop = asyncio.get_running_loop()
-
-    ask = partial(loop.call_soon_threadsafe, stop)
-    with handling_signals(ask, partial(os._exit, 130) if aborts else ask):
-        yield

@@ -8,15 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.commands.options import (
-    JsonOption,
-    OptionalRecipeArgument,
-    SetOption,
-    print_json,
-    print_note,
-)
+from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, check_ending, print_json, print_note
+from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
 from gossamer.migrations.flags import report_files
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.report.plots import Kind

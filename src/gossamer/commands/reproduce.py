@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gossamer.commands import plan_bandwidth, plan_goodput
-from gossamer.commands.options import JsonOption, SetOption, print_json, print_note
+from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.experiments.pool import print_findings, usable_cores
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe

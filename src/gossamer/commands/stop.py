@@ -6,10 +6,11 @@ from typing import Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, print_json, print_note
+from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption
 from gossamer.commands.status import RunArgument, ask
 from gossamer.report.event_lines import event_line
+from gossamer.utils.shell import print_note
 
 
 def stop(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = False) -> None:

@@ -7,8 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
-from gossamer.commands.options import JsonOption, check_ending, print_json, print_note
+from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
+from gossamer.utils.shell import print_note
 
 _MATRIX_SHOWN_MAX = 12  # workers
 # Of CSV files, and the empty attributes that networkx writes after each edge.

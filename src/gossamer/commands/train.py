@@ -15,10 +15,9 @@ from gossamer.commands.options import (
     SetOption,
     print_files,
     print_json,
-    print_note,
 )
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe

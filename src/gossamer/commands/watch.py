@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, print_json, print_note
+from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption
 from gossamer.errors import ConfigError
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.report.page import Page

@@ -24,7 +24,6 @@ from typing import Any, Literal
 import torch
 from rich.console import Console
 
-from gossamer.commands.options import print_note
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.experiments.single import carry_out, device_note
 from gossamer.plan.model import planned_model
@@ -37,6 +36,7 @@ from gossamer.sim.listener import StopFlag
 from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.training.layout import ParameterLayout
 from gossamer.utils.checkpoint_folders import written_aside
+from gossamer.utils.shell import print_note
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 Where = Literal["local", "ray"]

@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 
-from gossamer.commands.options import print_note
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.methods.base import training_of
 from gossamer.recipe.loading import Recipe
@@ -27,7 +26,7 @@ from gossamer.sim.run_state import count_places
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.signals import handling_signals
 
 

@@ -14,7 +14,6 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import place_in_words
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.commands.processes import signals_call
 from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
@@ -25,6 +24,7 @@ from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.shell import gossamer_command
+from gossamer.utils.signals import signals_call
 
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included

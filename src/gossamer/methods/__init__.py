@@ -33,11 +33,8 @@ from gossamer.methods.rivals.slowcal_sgd import SlowcalSGD
 from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
-from gossamer.migrations.names import keep_modules
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.utils.class_loading import load_class
-
-keep_modules()
 
 METHODS: dict[str, type[Method]] = {
     method.name: method

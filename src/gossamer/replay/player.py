@@ -11,7 +11,7 @@ from torch import Tensor
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.tape import FINISHED
-from gossamer.comm.context import MethodState, TrainReport
+from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
@@ -26,7 +26,7 @@ from gossamer.runtime.progress import Progress
 from gossamer.runtime.state_transfer import Donation, accept, donate, pack
 from gossamer.sim.disks import OwnCheckpoint
 from gossamer.training.engine import Engine
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 
 R = TypeVar("R")
 

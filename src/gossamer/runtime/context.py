@@ -25,7 +25,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
-from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, TrainReport, Transfer
+from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
@@ -49,7 +49,7 @@ from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import to_device, to_host
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import torch_stream
 

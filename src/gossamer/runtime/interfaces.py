@@ -16,10 +16,11 @@ from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.context import Outgoing, TrainReport
+from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
+from gossamer.training.replica import TrainReport
 
 
 class Carrier(Transport, Mail, Protocol):

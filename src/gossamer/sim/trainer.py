@@ -7,13 +7,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import TrainReport
 from gossamer.errors import NonFiniteError
 from gossamer.sim.boundaries import Cuts
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.run_state import RunState
 from gossamer.training.batched import BatchedEngine
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 
 FORWARD_SHARE = 1 / 3  # of an inner step: a backward pass costs about two forward ones
 

@@ -21,11 +21,10 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils import _pytree as pytree
 
-from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.engine import Engine
 from gossamer.training.rendezvous import Rendezvous
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
 from gossamer.training.task import Batch, Task

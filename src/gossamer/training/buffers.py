@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from gossamer.comm.checks import is_finite
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
+from gossamer.utils.tensors import is_finite
 
 _ADVICE = "a buffer that workers agree on keeps its shape and type (others: `persistent=False`)"
 

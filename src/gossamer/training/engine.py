@@ -18,7 +18,6 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
-from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.batches import cut, moved, shrunk
 from gossamer.training.buffers import BufferLayout
@@ -35,7 +34,7 @@ from gossamer.training.generate import generate
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
 from gossamer.training.probes import log_probabilities
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes
 from gossamer.utils.seeding import derive_seed

@@ -70,3 +70,12 @@ class Replica:
                 "take its place; write to it, with replica.parameters.copy_(values)"
             )
         super().__setattr__(name, value)
+
+
+@dataclass(frozen=True, slots=True)
+class TrainReport:
+    """The result of `Context.train`: inner steps, mean loss (NaN without numerics), samples."""
+
+    num_steps: int
+    loss: float
+    num_samples: int

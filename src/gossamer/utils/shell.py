@@ -67,3 +67,8 @@ def _packages(extra: str) -> list[str]:
             inner = re.fullmatch(r"gossamer\[(.+)\]", requirement.strip())
             found += _packages(inner[1]) if inner else [requirement.strip()]
     return found
+
+
+def print_note(message: str) -> None:
+    """A line for people that is not the result: on stderr."""
+    sys.stderr.write(message + "\n")

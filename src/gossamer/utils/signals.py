@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import multiprocessing
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from multiprocessing import resource_tracker
 from types import FrameType
 
@@ -72,3 +74,17 @@ def handling_signals(stop: Callable[[], object], abort: Callable[[], object]) ->
     finally:
         for number, handler in previous:
             signal.signal(number, handler)
+
+
+@contextmanager
+def signals_call(stop: Callable[[], None], *, aborts: bool = True) -> Iterator[None]:
+    """Let the signals that stop a command call `stop` in the running loop; see `handling_signals`.
+
+    The second one ends the process at once if it `aborts`. A launched process does not, as it may
+    get one signal from the system and one from its launcher.
+    """
+    loop = asyncio.get_running_loop()
+
+    ask = partial(loop.call_soon_threadsafe, stop)
+    with handling_signals(ask, partial(os._exit, 130) if aborts else ask):
+        yield

@@ -21,12 +21,11 @@ from gossamer.cluster.join.optimizer import (
 )
 from gossamer.cluster.join.parameters import MasterWeights, OwnValues, unwrapped
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
-from gossamer.comm.checks import is_finite
-from gossamer.comm.context import TrainReport
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
 from gossamer.training.probes import log_probabilities
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
+from gossamer.utils.tensors import is_finite
 
 T = TypeVar("T")
 Predict = Callable[[nn.Module], Tensor]

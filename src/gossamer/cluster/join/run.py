@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-import gossamer
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import free_port, keep_place
 from gossamer.cluster.environment import Placement
@@ -54,6 +53,7 @@ from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, Status
 from gossamer.methods.base import Method
 from gossamer.runtime.state_transfer import Moments
 from gossamer.training.settings import Training
+from gossamer.utils import grpc_environment
 from gossamer.utils.units import parse_duration
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def join(
             f"{method.name} {uses} the gradients of each step, which stay in your training loop; "
             f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
         )
-    if gossamer._grpc_may_crash_forks:
+    if grpc_environment.MAY_CRASH_FORKS:
         warnings.warn(
             "grpc was imported before gossamer, so processes that a data loader forks during the "
             "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",

@@ -18,8 +18,7 @@ from typing import Any, ClassVar, TypeVar
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
-from gossamer.cluster.job import Job
-from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.job import Job, Work
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
@@ -46,7 +45,6 @@ from gossamer.training.devices import current_device, device_thread, numerics_of
 from gossamer.utils.gc_tuning import light_collector
 
 Events = Callable[[str, dict[str, Any]], None]
-Work = Job | OwnWork
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
@@ -92,7 +90,7 @@ class Process(Participant):
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         self.progress = ProcessProgress()
-        self._copier = Copier(self._device, self.progress)
+        self._copier = Copier(self._device, self.progress.run)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
 

@@ -17,8 +17,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossamer.cluster.join.engine import OwnModel
-from gossamer.comm.context import TrainReport
+from gossamer.cluster.job import StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Busy
@@ -26,7 +25,7 @@ from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import Sideline
 from gossamer.training.engine import Engine
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
 
@@ -195,7 +194,7 @@ class ThreadTrainer:
 
     def __init__(
         self,
-        engine: Engine | OwnModel,
+        engine: StepEngine,
         replica: Replica,
         *,
         thread: ThreadPoolExecutor,
@@ -215,7 +214,7 @@ class ThreadTrainer:
     @property
     def _own_steps(self) -> Engine:
         """Return the engine for a method that makes its own steps; raise `ConfigError` for none."""
-        if isinstance(self._engine, OwnModel):
+        if not isinstance(self._engine, Engine):
             raise ConfigError(
                 "the gradients stay in your own training loop, and it sets the learning rate; this "
                 "method needs them"

@@ -13,10 +13,9 @@ from typing import Any
 
 from gossamer.cluster.coordinator.reservations import free_port, keep_place
 from gossamer.cluster.export import read_vectors
-from gossamer.cluster.job import Job
-from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.job import Job, Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.base import Events, Process, Work, silent
+from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
@@ -232,7 +231,7 @@ class WorkerProcess(Process, Worker):
         self.progress.start_clock()
         self.progress.starting = True
         assert self._ctx is not None
-        ends_with_average = isinstance(self.job, OwnWork) and not self._method.workers_agree
+        ends_with_average = not isinstance(self.job, Job) and not self._method.workers_agree
         average = self._saved_average(state) if ends_with_average else None
         if self.root is not None and average is None:  # the run had ended, and goes on
             (self.root / FINAL).unlink(missing_ok=True)

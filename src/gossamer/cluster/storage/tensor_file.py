@@ -18,8 +18,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossamer.cluster.transport.wire import raw_bytes
 from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
+from gossamer.utils.tensors import raw_bytes
 
 _ALIGNMENT = 8
 _PIECE_BYTES = 4 << 20  # written at a time

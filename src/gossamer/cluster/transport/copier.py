@@ -17,7 +17,6 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
 from gossamer.training.devices import Sideline, device_thread, to_device
@@ -57,11 +56,14 @@ class Copier:
 
     Args:
         device: of the process's replica.
-        progress: counts the copies as the process's own work.
+        run: makes a copy, given its description, and counts it as the process's own work.
     """
 
-    def __init__(self, device: torch.device, progress: ProcessProgress) -> None:
-        self._device, self._progress = device, progress
+    def __init__(
+        self, device: torch.device, run: Callable[[str, Callable[[], Tensor]], Tensor]
+    ) -> None:
+        self._device = device
+        self._run = run
         self._thread = device_thread(device, "copies")
         self._sideline = Sideline(device)
         self._outgoing = weakref.WeakValueDictionary[int, Copy]()  # by the payload's id
@@ -90,7 +92,7 @@ class Copier:
 
     def _copy(self, reason: str, work: Callable[[], Tensor]) -> Copy:
         def begin() -> Future[Tensor]:
-            done = self._thread.submit(self._progress.run, reason, self._sideline.work(work))
+            done = self._thread.submit(self._run, reason, self._sideline.work(work))
             done.add_done_callback(self._note_failure)
             return done
 

@@ -26,9 +26,9 @@ from gossamer.cluster.transport.wire import (
     pack_header,
     pack_trailer,
     parse_reply,
-    raw_bytes,
 )
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
+from gossamer.utils.tensors import raw_bytes
 
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"

@@ -24,10 +24,10 @@ from enum import Enum
 import torch
 from torch import Tensor
 
-from gossamer.comm.checks import is_finite
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
+from gossamer.utils.tensors import is_finite
 
 PROTOCOL_VERSION = 4
 HEADER_BYTES_MAX = 4096
@@ -263,11 +263,6 @@ def _short(shape: tuple[int, ...]) -> str:
 
 
 # ------------------------------------------------------------------------------ payload and trailer
-
-
-def raw_bytes(payload: Tensor) -> Tensor:
-    """The payload's memory as flat uint8, without a copy where it is contiguous."""
-    return payload.detach().contiguous().reshape(-1).view(torch.uint8)
 
 
 def chunk_of(raw: Tensor, start: int, end: int) -> bytes:

@@ -15,7 +15,6 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.checks import is_finite
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
@@ -23,6 +22,7 @@ from gossamer.runtime.letterbox import Letterbox, LetterKey
 from gossamer.sim.network.flow import Flow, FlowState
 from gossamer.sim.network.links import SimNetwork
 from gossamer.sim.network.messages import digest, flow_from_json, flow_to_json
+from gossamer.utils.tensors import is_finite
 
 
 @dataclass(eq=False, slots=True)

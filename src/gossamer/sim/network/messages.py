@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.checks import checksum, is_finite
+from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
@@ -22,6 +22,7 @@ from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, P
 from gossamer.runtime.mailbox import Mailbox, Parcel
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network.links import Flow, SimNetwork
+from gossamer.utils.tensors import is_finite
 
 
 def of_earlier_round(tag: Tag, round_index: int) -> bool:

@@ -1,0 +1,190 @@
+"""Modules that have moved, which can still be imported by their released names."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Sequence
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+from gossamer.migrations.notices import tell
+
+_PREFIX = "gossamer."
+_DISSOLVED = "gossamer.members"  # a package of which all modules have moved
+MOVED = {
+    "checkpoint_folders": "utils.checkpoint_folders",
+    "cluster.addresses": "cluster.net.addresses",
+    "cluster.admission": "cluster.coordinator.admission",
+    "cluster.book": "cluster.storage.totals",
+    "cluster.certs": "cluster.net.certs",
+    "cluster.checkpoint": "cluster.storage.checkpoint",
+    "cluster.clock": "cluster.coordinator.clock",
+    "cluster.connections": "cluster.net.channels",
+    "cluster.control": "cluster.coordinator.client",
+    "cluster.handshake": "cluster.net.tls_diagnosis",
+    "cluster.inbox": "cluster.transport.inbox",
+    "cluster.journal": "cluster.storage.journal",
+    "cluster.keeper": "launch.reaper",
+    "cluster.launch": "launch.supervisor",
+    "cluster.letters": "cluster.transport.letters",
+    "cluster.limits": "cluster.transport.limits",
+    "cluster.link_speed": "cluster.probe",
+    "cluster.listener_thread": "cluster.join.events",
+    "cluster.on_ray": "launch.ray_backend",
+    "cluster.outbox": "cluster.transport.sender",
+    "cluster.overwrites": "cluster.join.master_weights",
+    "cluster.own_model": "cluster.join.engine",
+    "cluster.own_optimizer": "cluster.join.optimizer",
+    "cluster.own_signals": "cluster.join.signals",
+    "cluster.own_values": "cluster.join.parameters",
+    "cluster.own_work": "cluster.join.job",
+    "cluster.pacing": "cluster.transport.pacing",
+    "cluster.placement": "cluster.environment",
+    "cluster.process_memory": "utils.host_memory",
+    "cluster.programs": "launch.programs",
+    "cluster.receiving": "cluster.transport.receiver",
+    "cluster.reservations": "cluster.coordinator.reservations",
+    "cluster.results": "cluster.storage.results",
+    "cluster.route": "cluster.transport.route",
+    "cluster.site": "cluster.join.site",
+    "cluster.site_errors": "cluster.join.site",
+    "cluster.site_group": "cluster.join.process_group",
+    "cluster.store": "cluster.coordinator.store",
+    "cluster.syncer": "cluster.process.syncer",
+    "cluster.tape": "cluster.storage.tape",
+    "cluster.tensor_file": "cluster.storage.tensor_file",
+    "cluster.trainer": "cluster.process.trainer",
+    "cluster.turns": "cluster.join.handoff",
+    "cluster.url_copy": "cluster.storage.remote",
+    "cluster.wait_notes": "cluster.process.wait_log",
+    "cluster.wire": "cluster.transport.wire",
+    "cluster.worker": "cluster.process.worker",
+    "collector": "utils.gc_tuning",
+    "comm.donation": "runtime.state_transfer",
+    "comm.letterbox": "runtime.letterbox",
+    "comm.letters": "comm.syncers.letters",
+    "comm.mailbox": "runtime.mailbox",
+    "comm.quorum": "comm.syncers.quorum",
+    "comm.reports": "comm.syncers.reports",
+    "comm.shards": "comm.syncers.shards",
+    "comm.shared_rounds": "comm.syncers.token_budget",
+    "comm.transport": "runtime.transport",
+    "config": "recipe.loading",
+    "files": "utils.files",
+    "fingerprint": "utils.fingerprint",
+    "measure.blocks": "training.blocks",
+    "measure.probes": "training.probes",
+    "members.activity": "runtime.progress",
+    "members.context": "runtime.context",
+    "members.course": "runtime.interfaces",
+    "members.dismissal": "membership.drain",
+    "members.donor": "runtime.donor",
+    "members.log": "membership.member_log",
+    "members.membership": "membership.state_machine",
+    "members.messages": "membership.protocol",
+    "members.overview": "membership.views",
+    "members.participant": "runtime.participant",
+    "members.peers": "runtime.peers",
+    "members.places": "membership.records",
+    "members.plan": "membership.spec",
+    "members.ports": "runtime.interfaces",
+    "members.progress": "runtime.progress",
+    "members.saved": "membership.persistence",
+    "members.seats": "membership.records",
+    "members.standstill": "membership.eviction",
+    "members.worker": "runtime.worker",
+    "methods.a2cid2": "methods.rivals.a2cid2",
+    "methods.ad_psgd": "methods.rivals.ad_psgd",
+    "methods.anytime_sgd": "methods.rivals.anytime_sgd",
+    "methods.async_diloco": "methods.rivals.async_diloco",
+    "methods.dsgd": "methods.rivals.dsgd",
+    "methods.eager_diloco": "methods.rivals.eager_diloco",
+    "methods.fedac": "methods.rivals.fedac",
+    "methods.local_momentum": "methods.rivals.local_momentum",
+    "methods.minibatch_asgd": "methods.rivals.minibatch_asgd",
+    "methods.minibatch_sgd": "methods.rivals.minibatch_sgd",
+    "methods.noloco": "methods.rivals.noloco",
+    "methods.sgp": "methods.rivals.sgp",
+    "methods.slowcal_sgd": "methods.rivals.slowcal_sgd",
+    "methods.slowmo": "methods.rivals.slowmo",
+    "methods.storm": "methods.rivals.storm",
+    "overrides": "recipe.overrides",
+    "preparing": "recipe.validation",
+    "recipe_reference": "recipe.reference",
+    "references": "utils.class_loading",
+    "seeding": "utils.seeding",
+    "shell": "utils.shell",
+    "sim.bandwidth": "reproduce.bandwidth",
+    "sim.carrier": "sim.network.transport",
+    "sim.chaos": "sim.faults.chaos",
+    "sim.contexts": "sim.context",
+    "sim.cuts": "sim.boundaries",
+    "sim.fault_plan": "sim.faults.schedule",
+    "sim.flow": "sim.network.flow",
+    "sim.frames": "utils.dataframes",
+    "sim.goodput": "reproduce.goodput",
+    "sim.letters": "sim.network.letters",
+    "sim.lifetime": "sim.run_state",
+    "sim.office": "sim.coordinator",
+    "sim.places": "sim.run_state",
+    "sim.post": "sim.network.messages",
+    "sim.shapes": "reproduce.shapes",
+    "sim.sharing": "sim.network.sharing",
+    "sim.timeline": "sim.faults.timeline",
+    "text_files": "utils.text_files",
+    "training.causal_lm": "tasks.causal_lm",
+    "training.causal_settings": "tasks.causal_lm",
+    "training.convex": "tasks.convex",
+    "training.convex_settings": "tasks.convex_settings",
+    "training.corpus": "tasks.data.corpus",
+    "training.decoders": "tasks.models.decoders",
+    "training.finite_sums": "tasks.finite_sums",
+    "training.idx": "tasks.data.image_files",
+    "training.image_files": "tasks.data.image_files",
+    "training.image_models": "tasks.models.vision",
+    "training.image_settings": "tasks.images",
+    "training.images": "tasks.images",
+    "training.llama": "tasks.models.llama",
+    "training.memory": "runtime.memory",
+    "training.module": "training.devices",
+    "training.partition": "tasks.data.partition",
+    "training.problems": "tasks.toy",
+    "training.sequences": "tasks.data.sequences",
+    "training.task_settings": "tasks.settings",
+    "training.tasks": "tasks.registry",
+    "training.text": "tasks.text",
+    "training.token_files": "tasks.data.token_files",
+    "training.tokenizer": "tasks.data.tokenizer",
+    "units": "utils.units",
+    "worlds": "recipe.runtime_support",
+}
+
+
+class _MovedModules:
+    """Finds the modules that have moved."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name == _DISSOLVED:
+            return ModuleSpec(name, None, is_package=True)
+        if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED:
+            return ModuleSpec(name, _Alias())
+        return None
+
+
+class _Alias(Loader):
+    """Makes the old name a second name of the same module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        now = _PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)]
+        sys.modules[module.__name__] = importlib.import_module(now)
+        tell(f"{module.__name__} is now {now}")
+
+
+def keep_old_paths() -> None:
+    """Let the modules that have moved be imported from where they were."""
+    # First, as the other finders would take a folder of left-over compiled files for a package.
+    sys.meta_path.insert(0, _MovedModules())
