@@ -60,12 +60,12 @@ def run_lives(
     """
     kills = Kills(Cluster(forge, folder, **job_of(options)))
     kills.run.coordinator.kill()
-    num_places = options.workers + kills.run.job.method.num_syncers
+    num_peers = options.workers + kills.run.job.method.num_syncers
     round_s = options.inner_steps * options.step_time
     life, death = first, Death()
     try:
         for life in range(first, min(options.kills, first + LIVES_OF_A_RUN)):
-            death = draw_death(options.seed, life, num_places=num_places, longest_delay_s=round_s)
+            death = draw_death(options.seed, life, num_peers=num_peers, longest_delay_s=round_s)
             began_s = time.monotonic()
             kills.live(death)
             took_s = time.monotonic() - began_s

@@ -24,7 +24,7 @@ from gossamer.experiments.single import stopping_on_signals
 from gossamer.methods import find_method
 from gossamer.recipe.loading import load_recipe
 from gossamer.reproduce.findings import findings_of
-from gossamer.reproduce.tuned import Contender, Results, TunedComparison, carry_out
+from gossamer.reproduce.tuned import Contender, Results, TunedComparison, run_comparison
 
 
 def main() -> None:
@@ -62,7 +62,7 @@ def main() -> None:
         seeds=given.seeds,
     )
     with stopping_on_signals() as stop:
-        carry_out(comparison, given.together, stop, Pace().show)
+        run_comparison(comparison, given.together, stop, Pace().show)
     print_findings([findings_of(comparison, str(given.recipe))])
 
 

@@ -37,7 +37,7 @@ from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.checkpoint import VERSIONS
 from gossamer.training.engine import Engine
-from gossamer.utils.checkpoint_folders import complete, newest_whole, written_aside
+from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
 from gossamer.utils.stored_tensors import StoredTensors
 
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
@@ -170,7 +170,7 @@ def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: P
 def _merge_folders(folders: Sequence[Path], out: Path) -> None:
     """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
     first = folders[0]
-    with written_aside(out) as aside:
+    with written_atomically(out) as aside:
         shutil.copytree(first, aside, dirs_exist_ok=True)
         for file in sorted(path for path in first.rglob("*") if path.is_file()):
             copies = [folder / file.relative_to(first) for folder in folders]
@@ -234,7 +234,7 @@ def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported
 
 
 def _copy_model(run: RunFolder, out: Path) -> None:
-    with written_aside(out) as aside:
+    with written_atomically(out) as aside:
         if run.exported.is_dir():
             shutil.copytree(run.exported, aside, dirs_exist_ok=True)
         else:

@@ -212,7 +212,7 @@ def test_runs_have_the_threads_of_the_first_start_however_they_are_resumed(
 ) -> None:
     """Another number of threads adds up in another order: last bits would differ."""
     monkeypatch.setattr("torch.get_num_threads", lambda: 3)
-    monkeypatch.setattr(side_by_side.Runner, "carry_out", lambda runner, comparison: None)
+    monkeypatch.setattr(side_by_side.Runner, "run", lambda runner, comparison: None)
     gossamer("compare", "recipe.toml", "--seeds", "2", "--jobs", jobs, "--out", "c")
     assert Comparison.reopen(folder / "c").recipe().run.threads == threads
 
@@ -227,9 +227,9 @@ def test_a_comparison_that_cannot_be_resumed_now_is_kept(
 
     (folder / "c").mkdir()
     with monkeypatch.context() as stopped:
-        stopped.setattr(side_by_side.Runner, "carry_out", lambda runner, comparison: None)
+        stopped.setattr(side_by_side.Runner, "run", lambda runner, comparison: None)
         gossamer("compare", "recipe.toml", "--seeds", "2", "--out", "old")
-    monkeypatch.setattr(side_by_side.Runner, "carry_out", refuse)
+    monkeypatch.setattr(side_by_side.Runner, "run", refuse)
     assert gossamer("compare", "--resume", "old").code == 2
     assert len(Comparison.reopen(folder / "old").entries) == 2
     assert gossamer("compare", "recipe.toml", "--seeds", "2", "--out", "c").code == 2

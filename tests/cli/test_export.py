@@ -17,7 +17,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
-from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
@@ -221,7 +221,7 @@ def program_model(value: float) -> nn.Module:
 def test_the_model_of_programs_is_exported_by_name(gossamer: Command, folder: Path) -> None:
     """From checkpoints, and from the differing models that earlier releases saved after gossip."""
     for worker, value in enumerate((2.0, 4.0)):
-        own = OwnModel(program_model(value))
+        own = UserEngine(program_model(value))
         own.begin()
         own.close()
         checkpoints = WorkerCheckpoints(worker_folder(folder, worker), RUN)

@@ -329,9 +329,9 @@ def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
         }  # fmt: skip
 
     run = FollowedRun("host:1")
-    run.hear(answer(0, 0.0), 100.0)
-    run.hear(answer(1, 3.0), 110.0)
-    record = run.hear(answer(2, 3.0), 120.0)
+    run.on_status(answer(0, 0.0), 100.0)
+    run.on_status(answer(1, 3.0), 110.0)
+    record = run.on_status(answer(2, 3.0), 120.0)
     assert [(p.time_s, p.value) for p in record.points("train_loss")] == [(10.0, 3.0), (20.0, 2.0)]
     assert record.exchanges() == {(0, 7): 2, (1, 7): 2}
     first = [(s.activity, s.end_s - s.start_s) for s in record.spans() if s.worker == 0]
@@ -339,6 +339,6 @@ def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
     assert [e["time_s"] for e in record.of("lost")] == [19.0]
     shapes = [json.loads(Page("x", [record]).news())["shape"]]
     for now_s in (130.0, 170.0):  # the axis gets another unit after a minute
-        record = run.hear(answer(int(now_s / 10) - 10, 3.0), now_s)
+        record = run.on_status(answer(int(now_s / 10) - 10, 3.0), now_s)
         shapes.append(json.loads(Page("x", [record]).news())["shape"])
     assert shapes[0] == shapes[1] != shapes[2]

@@ -13,7 +13,7 @@ from gossamer import cli
 from gossamer.commands import processes
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.program_recipe import SETTINGS, of_own_loops
+from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.methods import METHODS
 from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.recipe.runtime_support import (
@@ -176,7 +176,7 @@ def test_without_a_recipe_the_coordinator_uses_each_key_that_it_accepts(tmp_path
         values = {key: value for key, (value, _) in KEYS.items()}
         values |= {"seed": 1, "train.batch_sizes": [2, 1, 1]}
         changes = [f"{key}={values[key]}" for key in keys]
-        recipe, shared = of_own_loops("diloco", 3, 2, changes, allowed=SETTINGS, base=tmp_path)
+        recipe, shared = of_user_loops("diloco", 3, 2, changes, allowed=SETTINGS, base=tmp_path)
         return coordinator_of(recipe, shared, store=tmp_path), recipe.cluster.certificates
 
     for key in SETTINGS:

@@ -68,7 +68,7 @@ class Death:
         return [moment, *([f"{self.loses} deleted"] if self.loses else [])]
 
 
-def draw_death(seed: int, life: int, *, num_places: int, longest_delay_s: float) -> Death:
+def draw_death(seed: int, life: int, *, num_peers: int, longest_delay_s: float) -> Death:
     """Return the end of a life; the same for the same arguments."""
     draw = random.Random(f"{seed}/{life}")
     kind = draw.choices(("early", "late", "held", "one first"), (5, 5, 8, 4))[0]
@@ -77,7 +77,7 @@ def draw_death(seed: int, life: int, *, num_places: int, longest_delay_s: float)
         events=draw.randrange(60 if kind == "early" else 12),
         delay_s=draw.uniform(0, longest_delay_s),
         point=draw.choice(POINTS) if kind == "held" else "",
-        place=draw.randrange(num_places),
+        place=draw.randrange(num_peers),
         ahead=draw.randrange(4),
         first=draw.choice(("coordinator", "worker")) if kind == "one first" else "",
         loses=draw.choices(("", "store", "worker"), (6, 1, 1))[0],
@@ -136,7 +136,7 @@ class Kills:
 
         async def dismiss_all() -> None:
             client = Client(self.run.address)
-            await client.dismiss(None)
+            await client.drain(None)
             await client.close()
 
         asyncio.run(dismiss_all())

@@ -16,7 +16,7 @@ from pathlib import Path
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 ROOM = (2, 2, 3)  # CPUs and (imagined) GPUs: enough for three processes without the last node
-RUN = "carry_out_elsewhere"  # what Ray calls a process that has a run of a comparison
+RUN = "run_remotely"  # what Ray calls a process that has a run of a comparison
 
 # Dead nodes are found within a second, in place of 15; a slow one has as much time as ever.
 QUICK = {"health_check_initial_delay_ms": 100, "health_check_period_ms": 200}

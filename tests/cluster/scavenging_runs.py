@@ -51,13 +51,13 @@ def has_merged(syncer: Process, learner: int, after: int) -> None:
     )
 
 
-def dismiss(run: Cluster, worker: int | None) -> None:
+def drain(run: Cluster, worker: int | None) -> None:
     """Let a worker leave in order, or all end, as `gossamer drain` and `gossamer stop` do."""
 
     async def ask() -> None:
         client = Client(run.address)
         try:
-            await client.dismiss(worker)
+            await client.drain(worker)
         finally:
             await client.close()
 
@@ -90,11 +90,11 @@ def come_and_go(run: Cluster) -> dict[str, Any]:
     everybody = {**dict(enumerate(planned)), **places}
     leaving = [1, *sorted(places)[: LEAVING - 1]]
     for place in leaving:
-        dismiss(run, place)
+        drain(run, place)
     for place in leaving:
         assert "ended in order" in everybody[place].wait("error")["message"]
     goes_on([process for place, process in everybody.items() if place not in leaving])
-    dismiss(run, None)
+    drain(run, None)
     for process in (*everybody.values(), syncer):
         process.wait_until("end", lambda it: it.ended)
     times = [event["at"] for event in syncer.find("durable")]

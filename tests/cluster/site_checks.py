@@ -21,8 +21,8 @@ from torch.distributed.tensor.parallel import (
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join.optimizer import OwnOptimizer, forms_of
-from gossamer.cluster.join.parameters import OwnValues
+from gossamer.cluster.join.optimizer import UserOptimizer, forms_of
+from gossamer.cluster.join.parameters import UserParameters
 from gossamer.cluster.join.process_group import GroupSite
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site import ALONE
@@ -73,15 +73,15 @@ def moments_move_to_another_site(address: str) -> None:
     ]  # fmt: skip
     for seed in range(3):
         step(models[0], *optimizers[0], seed=seed)
-    values = [OwnValues(model, None, site) for model in models]
+    values = [UserParameters(model, None, site) for model in models]
     values[1].flat.copy_(values[0].flat)
     values[1].give()
-    state = OwnOptimizer(*optimizers[0], site=site).state_tensors()
+    state = UserOptimizer(*optimizers[0], site=site).state_tensors()
     if site.speaks:
         assert state["0.momentum_buffer"].shape == (5, 3)
-    forms = site.tell(lambda: {"forms": forms_of(state)})["forms"]
+    forms = site.broadcast(lambda: {"forms": forms_of(state)})["forms"]
     given = state if site.speaks else {}
-    OwnOptimizer(*optimizers[1], site=site).load_state_tensors(given, forms=forms)
+    UserOptimizer(*optimizers[1], site=site).load_state_tensors(given, forms=forms)
     for model, both in zip(models, optimizers, strict=True):
         step(model, *both, seed=9)
     for parameter, other in zip(*(model.parameters() for model in models), strict=True):
@@ -92,7 +92,7 @@ def moments_move_to_another_site(address: str) -> None:
 def values_reach_a_model_after_an_evaluation(address: str) -> None:
     """It leaves some parameters whole, beside the shards that are trained. Weights are narrower."""
     site, model = GroupSite(dist.group.WORLD), sharded(dtype=torch.bfloat16)
-    values = OwnValues(model, None, site)
+    values = UserParameters(model, None, site)
     with torch.no_grad():
         model(torch.ones(1, 3, dtype=torch.bfloat16))
     values.flat.fill_(1.001)  # what bf16 cannot hold
@@ -108,7 +108,7 @@ def values_reach_a_model_after_an_evaluation(address: str) -> None:
 
 def values_reach_layers_that_are_cut_in_any_direction(address: str) -> None:
     site, model = GroupSite(dist.group.WORLD), tensor_parallel()
-    values = OwnValues(model, None, site)
+    values = UserParameters(model, None, site)
     values.flat.copy_(torch.arange(float(values.flat.numel())))
     given = values.flat.clone()
     values.give()
@@ -176,7 +176,7 @@ def models_that_do_not_fit_are_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="different parameters"):
         join(address, nn.Linear(3 + dist.get_rank(), 1))
     with pytest.raises(ConfigError, match=r"is sharded over several processes: call .*site=GROUP"):
-        OwnValues(sharded(), None, ALONE)
+        UserParameters(sharded(), None, ALONE)
     with pytest.raises(ConfigError, match=r"2 processes train this model together.*site=GROUP"):
         gm.join(address, method=METHOD, model=DistributedDataParallel(nn.Linear(3, 1)))
 

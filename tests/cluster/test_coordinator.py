@@ -41,7 +41,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.records import Offer
-from gossamer.membership.spec import Plan
+from gossamer.membership.spec import RunSpec
 from gossamer.membership.views import view_of
 from gossamer.training.engine import Engine
 
@@ -579,7 +579,7 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     process = WorkerProcess(
         job, ProcessLink("127.0.0.1:9"), events=lambda kind, fields: told.append(fields["message"])
     )
-    membership = begun(Plan(num_workers=3, num_rounds=9, deadline_s=9.0), "5" * 32, now_s=0.0)
+    membership = begun(RunSpec(num_workers=3, num_rounds=9, deadline_s=9.0), "5" * 32, now_s=0.0)
     membership.seats[1].phase = "lost"
     process.place, process._view = 0, view_of(membership)
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
@@ -685,14 +685,14 @@ async def test_a_run_is_stopped_by_its_coordinators_certificate_alone(
         for worker in fleet:
             await worker.join()
         with pytest.raises(JoinRefused, match="only the coordinator's certificate can stop"):
-            await fleet[0].client.dismiss(None)
+            await fleet[0].client.drain(None)
         with pytest.raises(JoinRefused, match="not that of worker 1"):
-            await fleet[0].client.dismiss(1)
+            await fleet[0].client.drain(1)
         assert not it.membership.leaving
-        await fleet[0].client.dismiss(0)
+        await fleet[0].client.drain(0)
         assert it.membership.leaving == {0}
         operator = Client(address, credentials=own)
-        await operator.dismiss(None)
+        await operator.drain(None)
         assert it.membership.is_stopping
         await operator.close()
         for worker in fleet:

@@ -178,7 +178,7 @@ def test_a_worker_that_has_drifted_gets_the_mean_of_the_others(
 def test_a_stop_in_the_last_rounds_leaves_the_average_to_be_made(tmp_path: Path) -> None:
     async def stop(address: str) -> None:
         client = Client(address)
-        assert await client.dismiss(None) == 2
+        assert await client.drain(None) == 2
         await client.close()
 
     def stop_once(run: Any) -> None:

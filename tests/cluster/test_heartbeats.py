@@ -22,7 +22,7 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
 from gossamer.errors import TooLate
 from gossamer.membership.protocol import Report
-from gossamer.membership.spec import Plan
+from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.utils import checkpoint_folders, heartbeat
 
@@ -59,7 +59,7 @@ class TwoWorkers:
 
         monkeypatch.setattr(Membership, "report", noted)
         monkeypatch.setattr(Clock, "now", lambda _: time.monotonic() + self._ahead_s)
-        monkeypatch.setattr(Plan, "report_every_s", 0.02)
+        monkeypatch.setattr(RunSpec, "report_every_s", 0.02)
 
     def is_slow_worker(self) -> bool:
         """Return whether this is a thread of worker 1 that touches its model or its disk."""

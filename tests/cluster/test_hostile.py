@@ -89,7 +89,7 @@ def header(**changes: Any) -> Header:
     """Of an honest message of worker 0 to worker 1, but for `changes`."""
     honest = Header(
         run_id=RUN, sender=0, receiver=1, tag=Tag("evil", 0), dtype=torch.float32, shape=(1000,),
-        traffic=traffic.PAYLOAD, message_id=b"e" * 16, sender_life=b"l" * 16,
+        traffic=traffic.PAYLOAD, message_id=b"e" * 16, sender_process_id=b"l" * 16,
     )  # fmt: skip
     return replace(honest, **changes)
 
@@ -156,7 +156,7 @@ CRIMES: dict[str, tuple[list[bytes], Reason]] = {
     "a stream that ends in the payload": ([frames()[0], RAW[:1000]], Reason.TRUNCATED),
     "a stream without a trailer": (frames()[:2], Reason.TRUNCATED),
     "not a number": (frames(payload=NAN), Reason.NOT_FINITE),
-    "another life of the receiver": (frames(header(receiver_life=b"x" * 16)), Reason.LIFE),
+    "another life of the receiver": (frames(header(receiver_process_id=b"x" * 16)), Reason.LIFE),
 }
 
 

@@ -25,10 +25,10 @@ from gossamer import cli
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.server import serve
-from gossamer.cluster.job import own_configuration
-from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.job import user_configuration
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.optimizer import OwnOptimizer
+from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.pacing import Line
@@ -53,7 +53,7 @@ def coordinator(
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
     training = Training(workers=workers, rounds=rounds)
-    configuration = own_configuration(method, training, seed=0, deadline_s=20.0, moments="donor")
+    configuration = user_configuration(method, training, seed=0, deadline_s=20.0, moments="donor")
     settings = CoordinatorSettings(
         store=folder / "run.sqlite",
         workers=workers,
@@ -193,7 +193,7 @@ def test_an_own_loop_does_what_the_simulator_does(tmp_path: Path) -> None:
 
 def flat_of(model: nn.Module) -> torch.Tensor:
     """In the order of the layout."""
-    own = OwnModel(model, None, None)
+    own = UserEngine(model, None, None)
     return own.replica.parameters.clone()
 
 
@@ -453,7 +453,7 @@ def test_a_worker_that_comes_back_after_the_end_holds_the_final_model(tmp_path: 
 def test_rates_are_compared_once_after_a_state_was_taken_over() -> None:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    own = OwnModel(model, OwnOptimizer(optimizer))
+    own = UserEngine(model, UserOptimizer(optimizer))
     own.end(EndOfPart())
     assert own.rate_warning() is None  # the start is its own
     own.replica.steps_completed, own.replica.learning_rate = 100, 0.06
@@ -834,7 +834,7 @@ def test_the_end_is_the_last_event(tmp_path: Path) -> None:
 def test_parameters_become_views_and_others_are_copied_at_the_turns() -> None:
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1).to(torch.bfloat16))
     wide, narrow = model[0].weight, model[1].weight
-    own = OwnModel(model, None, None)
+    own = UserEngine(model, None, None)
     views = own.layout.views(own.replica.parameters)
     wide.data.add_(1.0)
     assert torch.equal(views["0.weight"], wide)  # the same memory
@@ -851,7 +851,7 @@ def test_updates_smaller_than_narrow_weights_can_show_add_up() -> None:
     """A round changes a weight of 1 by 1e-3, where bf16 has steps of 2^-7."""
     model = nn.Linear(4, 3).to(torch.bfloat16)
     nn.init.ones_(model.weight)
-    own = OwnModel(model, None, None)
+    own = UserEngine(model, None, None)
     flat = own.replica.parameters
     flat += 1e-4 * torch.randn(flat.shape, generator=torch.Generator().manual_seed(0))
     for _ in range(100):
@@ -888,7 +888,7 @@ def test_parameters_that_have_no_place_any_more_are_named(error: str) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     model[1].weight = model[0].weight
     model[1].bias.requires_grad_(False)
-    own = OwnModel(model, None, None)
+    own = UserEngine(model, None, None)
     own.values.take()
     CHANGES[error](model)
     with pytest.raises(ConfigError, match=error):
@@ -910,12 +910,12 @@ def test_the_state_of_an_optimizer_moves_to_another(kind: Any) -> None:
     for seed in range(3):
         step(0, seed)
     models[1].load_state_dict(models[0].state_dict())
-    state = OwnOptimizer(optimizers[0]).state_tensors()
-    OwnOptimizer(optimizers[1]).load_state_tensors(state)
+    state = UserOptimizer(optimizers[0]).state_tensors()
+    UserOptimizer(optimizers[1]).load_state_tensors(state)
     for index in range(2):
         step(index, 9)
     assert torch.equal(models[0].weight, models[1].weight)
-    OwnOptimizer(optimizers[1]).load_state_tensors({})
+    UserOptimizer(optimizers[1]).load_state_tensors({})
     assert not optimizers[1].state
 
 
@@ -931,7 +931,7 @@ def test_an_optimizer_that_keeps_more_than_tensors_keeps_it_to_itself() -> None:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for strange in ({1, 2}, torch.ones(2).as_subclass(Quantised)):
-        own = OwnOptimizer(optimizer)
+        own = UserOptimizer(optimizer)
         optimizer.state[model.weight]["schedule"] = [1, 2]
         own.check()
         assert own.state_tensors()
@@ -944,11 +944,11 @@ def test_an_optimizer_that_keeps_more_than_tensors_keeps_it_to_itself() -> None:
 
 def test_predictions_need_a_function_for_them() -> None:
     model = nn.Linear(2, 3)
-    own = OwnModel(model, None, None)
+    own = UserEngine(model, None, None)
     replica = own.replica
     with pytest.raises(ConfigError, match="give `predict=`"):
         own.predict(replica.parameters, replica.buffers, replica.counters)
-    own = OwnModel(model, None, lambda model: model(torch.ones(4, 2)))
+    own = UserEngine(model, None, lambda model: model(torch.ones(4, 2)))
     replica = own.replica
 
     def predict() -> torch.Tensor:  # as the network's thread does

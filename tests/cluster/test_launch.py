@@ -27,7 +27,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import write_final
-from gossamer.cluster.storage.totals import Book
+from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.comm.context import MethodState
 from gossamer.commands.init import KINDS
 from gossamer.commands.launch import _as_launched
@@ -241,7 +241,7 @@ def totals(*, samples: int, train_s: float, time_s: float, sent: int) -> dict[st
 
 
 def test_a_round_is_told_when_all_who_take_part_have_done_it() -> None:
-    book = Book(2)
+    book = RoundTotals(2)
     for worker in range(2):
         book.started(worker)
     book.boundary(0, told(0, None, samples=0, train_s=0, time_s=0, sent=0), 5)
@@ -260,14 +260,14 @@ def test_a_round_is_told_when_all_who_take_part_have_done_it() -> None:
 
 
 def test_what_a_process_has_done_counts_when_another_follows_it_and_in_the_next_session() -> None:
-    book = Book(1)
+    book = RoundTotals(1)
     for samples in (8, 16):  # two processes, each counting from zero
         book.started(0)
         fields = totals(samples=samples, train_s=1, time_s=2, sent=10)
         book.boundary(0, {"round": 1, "loss": 1.0, **fields}, 1.0)
     (event,) = book.complete([0], 4.0)
     assert event["totals"]["samples"] == 24 and event["time_s"] == 3.0
-    later = Book(1, json.loads(json.dumps(event)))
+    later = RoundTotals(1, json.loads(json.dumps(event)))
     later.started(0)
     fields = totals(samples=8, train_s=2, time_s=2, sent=10)
     later.boundary(0, {"round": 2, "loss": 1.0, **fields}, 100.0)

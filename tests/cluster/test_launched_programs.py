@@ -15,15 +15,15 @@ from test_launch import PATIENCE_S, wait_for
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.environment import Placement
+from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.commands.status import _certificates_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
-from gossamer.launch.resources import Needs, _issued, places_of
-from gossamer.membership.records import Seat
+from gossamer.launch.resources import Needs, _issued, resources_of
+from gossamer.membership.records import MemberRecord
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
@@ -202,16 +202,16 @@ def test_commands_find_the_certificates_of_a_programs_run(
 
 
 def test_a_placement_is_read_as_it_was_written(tmp_path: Path) -> None:
-    placement = Placement("10.0.0.1:7700", 3, "10.0.0.2", tmp_path, tmp_path / "certs")
-    assert Placement.of(placement.variables()) == placement
-    assert Placement.of({}) == Placement()
+    placement = WorkerEnvironment("10.0.0.1:7700", 3, "10.0.0.2", tmp_path, tmp_path / "certs")
+    assert WorkerEnvironment.of(placement.variables()) == placement
+    assert WorkerEnvironment.of({}) == WorkerEnvironment()
     with pytest.raises(ConfigError, match=r"^GOSSAMER_WORKER: an index from 0 on, got 'x'"):
-        Placement.of({"GOSSAMER_WORKER": "x"})
+        WorkerEnvironment.of({"GOSSAMER_WORKER": "x"})
 
 
 def test_a_second_process_in_a_place_is_told_of_sites(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without `site=` it would wait for the place, and the first one for its gradients."""
-    variables = Placement("127.0.0.1:1", 3).variables() | {"RANK": "1", "WORLD_SIZE": "2"}
+    variables = WorkerEnvironment("127.0.0.1:1", 3).variables() | {"RANK": "1", "WORLD_SIZE": "2"}
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError, match=r"2 processes for worker 3: give .*site=GROUP"):
@@ -235,7 +235,10 @@ def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) 
 def test_programs_that_resume_after_the_last_round_may_write_their_results() -> None:
     """The run has ended as soon as they have joined; only those without that state are late."""
     session = Mock(_workers=range(2), _finished=set(), _ended_s=None)
-    session._coordinator.membership.seats = [Seat(0, "worker", phase="running"), Seat(1, "worker")]
+    session._coordinator.membership.seats = [
+        MemberRecord(0, "worker", phase="running"),
+        MemberRecord(1, "worker"),
+    ]
     ProgramSession._let_end(session)
     session._supervisor.end.assert_called_once_with({1})
 
@@ -244,7 +247,7 @@ def test_a_stop_waits_for_the_programs_that_have_said_that_they_will_save() -> N
     """They say so beforehand: a signal is not handled until a long call of torch has returned."""
     session = Mock(_saves_at_stop=False, _supervisor=Mock(alive=[0]))
     for saves in (False, True):
-        seat = Seat(0, "worker", phase="running", figures={"saves_at_signal": saves})
+        seat = MemberRecord(0, "worker", phase="running", figures={"saves_at_signal": saves})
         session._coordinator.membership = Mock(seats=[seat], overdue={})
         assert ProgramSession._is_saving(session) == saves
 
@@ -253,16 +256,18 @@ def test_each_worker_on_this_machine_has_gpus_of_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
-    with places_of("local", Needs(2, gpus=2), ClusterSettings(), tmp_path) as places:
+    with resources_of("local", Needs(2, gpus=2), ClusterSettings(), tmp_path) as places:
         programs = [
-            SiteProgram(("x",), tmp_path, Placement(), tmp_path / "log", places.devices(worker))
+            SiteProgram(
+                ("x",), tmp_path, WorkerEnvironment(), tmp_path / "log", places.devices(worker)
+            )
             for worker in range(2)
         ]
     seen = [program.variables(None)["CUDA_VISIBLE_DEVICES"] for program in programs]
     assert seen == ["4,5", "6,7"]
 
     turns = Needs(3, device="auto")  # workers of a recipe, which use one GPU each
-    with places_of("local", turns, ClusterSettings(), tmp_path) as places:
+    with resources_of("local", turns, ClusterSettings(), tmp_path) as places:
         assert [places.devices(place) for place in range(3)] == ["4", "5", "6"]
 
 

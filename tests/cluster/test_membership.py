@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.net.channels import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
-from gossamer.membership.drain import dismiss, is_dismissed
+from gossamer.membership.drain import drain, is_drained
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.persistence import dump, load, rebuild
 from gossamer.membership.protocol import (
@@ -24,8 +24,8 @@ from gossamer.membership.protocol import (
     Report,
     WatchRequest,
 )
-from gossamer.membership.records import Seat, choose_donor, choose_round
-from gossamer.membership.spec import KEEPALIVE_S, EventRefused, Plan
+from gossamer.membership.records import MemberRecord, choose_donor, choose_round
+from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of, status_of, view_of
 
@@ -41,7 +41,7 @@ class Rig:
 
     def __init__(self, num_workers: int, **given: Any) -> None:
         plan = {"num_rounds": 1000, "deadline_s": DEADLINE_S, **given}
-        self.plan = Plan(num_workers=num_workers, **plan)
+        self.plan = RunSpec(num_workers=num_workers, **plan)
         self.now = 50.0
         self.members = Membership(self.plan, RUN, now_s=self.now)
         self.nonces = itertools.count()
@@ -74,7 +74,7 @@ class Rig:
 
     def join(
         self, worker: int | None, checkpoints: tuple[int, ...] = (), generation: int = 0
-    ) -> Seat | None:
+    ) -> MemberRecord | None:
         try:
             seat = self.members.join(self.request(worker, checkpoints, generation), self.now)
         except EventRefused:
@@ -134,7 +134,7 @@ class Rig:
         if seat.phase not in ("running", "joining"):
             return
         next_round = max(self.round[worker] + 1, seat.entry.round)
-        if is_dismissed(view_of(self.members), worker, next_round):
+        if is_drained(view_of(self.members), worker, next_round):
             self.leave(worker, "drained")
             return
         self.round[worker] = next_round
@@ -211,11 +211,11 @@ class Rig:
             if running and not self.attach(worker):  # it had no state yet, and joins again
                 self.enter(worker)
 
-    def dismiss(self, worker: int) -> None:
+    def drain(self, worker: int) -> None:
         """It is asked to end in order."""
         is_known = not any(seat.settling for seat in self.members.seats)
         if self.members.seats[worker].alive and is_known:
-            dismiss(self.members, worker)
+            drain(self.members, worker)
 
     # --------------------------------------------------------------------------------------- rules
 
@@ -679,8 +679,8 @@ def test_one_that_is_silent_is_given_up_after_the_runs_own_keepalive() -> None:
 
 def test_a_keepalive_without_effect_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"down for 40 s, .* after a deadline of 30 s; set"):
-        Plan(num_workers=2, num_rounds=1, deadline_s=30.0, keepalive_s=40.0)
-    Plan(num_workers=2, num_rounds=1, deadline_s=1.0)  # the default fits any deadline
+        RunSpec(num_workers=2, num_rounds=1, deadline_s=30.0, keepalive_s=40.0)
+    RunSpec(num_workers=2, num_rounds=1, deadline_s=1.0)  # the default fits any deadline
 
 
 def test_one_that_ends_while_its_connection_is_lost_is_dialled_until_that_is_known() -> None:
@@ -800,7 +800,7 @@ def test_a_donor_serves_so_many_and_the_rest_wait() -> None:
 def test_who_is_about_to_end_is_no_donor_where_others_stay() -> None:
     """It may end before the joiner's first round, and the joiner would begin to wait anew."""
     rig = begun(3)
-    dismiss(rig.members, 0)
+    drain(rig.members, 0)
     rig.kill(2)
     rig.enter(2)
     entry = rig.members.seats[2].entry
@@ -847,18 +847,20 @@ def test_a_donor_is_in_the_newest_rounds(lagging: int) -> None:
 
 
 def test_choosing_a_donor_over_all_small_cases() -> None:
-    joiner = Seat(9, "worker", phase="waiting")
+    joiner = MemberRecord(9, "worker", phase="waiting")
     kinds = list(itertools.product(("running", "joining", "waiting", "lost"), (5, 4, 3), (0, 1)))
     for pair in itertools.product(kinds, repeat=2):
         seats = [
-            Seat(w, "worker", phase=phase, round_started=round_started, attached=bool(attached))
+            MemberRecord(
+                w, "worker", phase=phase, round_started=round_started, attached=bool(attached)
+            )
             for w, (phase, round_started, attached) in enumerate(pair)
         ]
         able = [
             s for s in seats if s.phase == "running" and s.attached and s.round_started >= 4
         ]  # fmt: skip
         expected = max(able, key=lambda s: (s.round_started, -s.worker)).worker if able else None
-        choice = choose_donor([*seats, joiner], joiner, Plan(2, 20, 8.0, joiners_per_donor=1), 5)
+        choice = choose_donor([*seats, joiner], joiner, RunSpec(2, 20, 8.0, joiners_per_donor=1), 5)
         assert choice == (None if expected is None else (expected, 7))
 
 
@@ -914,7 +916,7 @@ def test_what_the_run_has_left_behind_is_not_gone_back_to(new_store: bool) -> No
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back(dies: bool) -> None:
     rig = begun(3)
-    rig.dismiss(2)
+    rig.drain(2)
     if dies:  # before it has ended in order; a launcher does not start it again either
         rig.kill(2)
     while rig.running[2]:
@@ -939,7 +941,7 @@ def test_a_stopped_run_does_not_begin_with_one_that_had_died_long_before() -> No
     for _ in range(10):
         rig.step(0)
         rig.step(1)
-    dismiss(rig.members, None)
+    drain(rig.members, None)
     while any(rig.running):
         rig.step(0)
         rig.step(1)
@@ -1030,7 +1032,7 @@ def test_nothing_is_decided_until_all_are_heard_of_again() -> None:
 
 def test_who_is_dismissed_does_the_rounds_that_were_planned_with_it() -> None:
     rig = begun(3)
-    first = dismiss(rig.members, 1)
+    first = drain(rig.members, 1)
     assert first == rig.members.log.newest_started + 2
     while rig.running[1]:
         assert rig.members.log.present(rig.round[1]).workers == (0, 1, 2)
@@ -1047,7 +1049,7 @@ def test_who_is_dismissed_does_the_rounds_that_were_planned_with_it() -> None:
 
 def test_a_run_that_is_stopped_in_its_last_rounds_ends_with_them() -> None:
     rig = begun(2, num_rounds=6)
-    assert dismiss(rig.members, None) == 6
+    assert drain(rig.members, None) == 6
     for worker in range(2):
         rig.leave(worker, "finished")
     assert rig.members.phase == "ended"
@@ -1055,14 +1057,14 @@ def test_a_run_that_is_stopped_in_its_last_rounds_ends_with_them() -> None:
 
 def test_who_is_dismissed_twice_ends_when_it_was_first_told() -> None:
     rig = begun(3)
-    first = dismiss(rig.members, 1)
+    first = drain(rig.members, 1)
     for worker in range(3):
         rig.step(worker)
-    assert dismiss(rig.members, 1) == first
-    last = dismiss(rig.members, None)
+    assert drain(rig.members, 1) == first
+    last = drain(rig.members, None)
     assert last == first + 1
     rig.step(0)
-    assert dismiss(rig.members, None) == last
+    assert drain(rig.members, None) == last
 
 
 def test_a_run_of_very_short_rounds_ends_after_one_that_nobody_has_begun() -> None:
@@ -1070,7 +1072,7 @@ def test_a_run_of_very_short_rounds_ends_after_one_that_nobody_has_begun() -> No
     rig.round = [20, 20]  # since the last report; as many may pass until the workers hear of it
     rig.report(0)
     rig.report(1)
-    assert dismiss(rig.members, None) > 20 + 15
+    assert drain(rig.members, None) > 20 + 15
 
 
 def test_who_has_just_joined_does_not_delay_the_end_of_a_run() -> None:
@@ -1084,7 +1086,7 @@ def test_who_has_just_joined_does_not_delay_the_end_of_a_run() -> None:
     rig.round[1] = entry.round
     rig.report(1)
     assert phases(rig) == ["running", "running"]
-    assert dismiss(rig.members, None) == rig.members.log.next_change
+    assert drain(rig.members, None) == rig.members.log.next_change
 
 
 def test_nobody_is_dismissed_before_it_is_known_how_far_the_run_is() -> None:
@@ -1092,13 +1094,13 @@ def test_nobody_is_dismissed_before_it_is_known_how_far_the_run_is() -> None:
     rig = begun(2)
     rig.members = load(rig.plan, dump(rig.members), now_s=rig.now)
     with pytest.raises(EventRefused, match="restarted and waits to hear from workers 0, 1") as told:
-        dismiss(rig.members, None)
+        drain(rig.members, None)
     assert not told.value.permanent and not rig.members.leaving
 
 
 def test_a_run_that_is_stopped_begins_again_only_with_a_new_coordinator() -> None:
     rig = begun(2)
-    dismiss(rig.members, None)
+    drain(rig.members, None)
     while any(rig.running):
         rig.step(0)
         rig.step(1)
@@ -1113,13 +1115,13 @@ def test_a_run_that_is_stopped_begins_again_only_with_a_new_coordinator() -> Non
         rig.enter(worker, (7,))
     assert phases(rig) == ["running", "running"]
     with pytest.raises(EventRefused, match="no worker 2 takes part"):
-        dismiss(rig.members, 2)
+        drain(rig.members, 2)
 
 
 @pytest.mark.parametrize("end", ["kill", "hang"])
 def test_a_drain_ends_with_the_process_that_was_drained(end: str) -> None:
     rig = begun(3)
-    rig.dismiss(1)
+    rig.drain(1)
     getattr(rig, end)(1)
     rig.wait(3 * DEADLINE_S)
     rig.enter(1)
@@ -1131,7 +1133,7 @@ def test_a_drain_ends_with_the_process_that_was_drained(end: str) -> None:
 def test_a_stop_outlasts_its_coordinator_only_with_a_process_of_that_time(have_ended: bool) -> None:
     """Workers that end while the coordinator is away cannot tell it, and are started again."""
     rig = begun(2)
-    dismiss(rig.members, None)
+    drain(rig.members, None)
     if have_ended:
         rig.running, rig.listening = [False] * 2, [False] * 2
     rig.restart()
@@ -1159,7 +1161,7 @@ def test_the_last_worker_is_named_when_it_hangs(answers: bool) -> None:
 
 def test_a_stop_says_which_busy_worker_it_waits_for() -> None:
     rig = begun(2)
-    dismiss(rig.members, None)
+    drain(rig.members, None)
     pass_time(rig, 3, w0={"busy": Busy(number=1, reason="evaluation", at_most_s=60.0)}, w1=IDLE)
     assert note_of(rig.members).startswith("worker 0 is busy with evaluation")
 
@@ -1186,7 +1188,9 @@ def test_a_checkpoint_after_the_last_round_is_refused() -> None:
 def test_a_view_that_does_not_fit_the_run_is_refused() -> None:
     rig = begun(3)
     with pytest.raises(EventRefused, match="does not fit a run of 2 processes"):
-        rebuild(Plan(num_workers=2, num_rounds=9, deadline_s=1.0), view_of(rig.members), now_s=0.0)
+        rebuild(
+            RunSpec(num_workers=2, num_rounds=9, deadline_s=1.0), view_of(rig.members), now_s=0.0
+        )
 
 
 def test_the_run_ends_with_its_last_round() -> None:
@@ -1335,7 +1339,7 @@ def test_a_stopped_run_with_a_syncer_goes_on_from_each_ones_own_checkpoint() -> 
 def test_a_stopped_run_has_not_ended_because_its_fastest_learner_has() -> None:
     rig = _rig_with_syncer()
     rig.leave(0, "finished")
-    dismiss(rig.members, None)
+    drain(rig.members, None)
     rig.leave(1, "drained")
     assert rig.members.phase == "gathering"
 

@@ -72,7 +72,7 @@ def make_context(transport: GrpcTransport, log: MemberLog, *, worker: int = 0) -
     replica: Any = SimpleNamespace(parameters=torch.empty(0))
     return WorkerContext(
         worker=worker, num_workers=3, num_rounds=9, seed=0, deadline_s=20.0, training=Training(),
-        replica=replica, trainer=unused, carrier=transport, members=lambda: log, boundary=unused,
+        replica=replica, trainer=unused, endpoint=transport, members=lambda: log, boundary=unused,
         progress=Progress(), ledger=Ledger(),
     )  # fmt: skip
 

@@ -16,10 +16,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from gossamer.cluster.join.engine import MANY_LOOKS, OwnModel
-from gossamer.cluster.join.handoff import EndOfPart, Turns
+from gossamer.cluster.join.engine import MANY_LOOKS, UserEngine
+from gossamer.cluster.join.handoff import EndOfPart, Handoff
 from gossamer.cluster.join.master_weights import OverwriteCheck
-from gossamer.cluster.join.optimizer import OwnOptimizer, OwnSchedule
+from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.runtime.participant import Stopped
 
@@ -38,10 +38,10 @@ def test_a_model_that_is_wrapped_or_sharded_is_the_same_model() -> None:
     """By what Accelerate and Lightning do to it, before joining and after."""
     mesh = init_device_mesh("cpu", (1,))
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
-    own = OwnModel(model)
+    own = UserEngine(model)
     for wrapped in (torch.compile(model, backend="eager"), DistributedDataParallel(model)):
-        assert OwnModel(wrapped).layout == own.layout
-    own = OwnModel(model)
+        assert UserEngine(wrapped).layout == own.layout
+    own = UserEngine(model)
     fully_shard(model, mesh=mesh)
     own.replica.parameters.fill_(0.25)
     own.values.give()
@@ -58,7 +58,7 @@ def test_parts_of_a_model_may_be_compiled_or_checkpointed_on_some_workers() -> N
     models[1][0].weight.requires_grad_(False).copy_(models[0][0].weight.requires_grad_(False))
     models[1][0] = torch.compile(models[1][0], backend="eager")
     models[1][1] = checkpoint_wrapper(models[1][1])
-    one, other = (OwnModel(model) for model in models)
+    one, other = (UserEngine(model) for model in models)
     assert other.layout == one.layout and other.values.about() == one.values.about()
     assert other.replica.buffers.numel() == 4
     assert list(other.values.state_dict()) == list(models[0].state_dict())
@@ -69,7 +69,7 @@ def test_parts_of_a_model_may_be_compiled_or_checkpointed_on_some_workers() -> N
     for state in states:
         state.step()
     first, second = (
-        OwnOptimizer(state, model=model).state_tensors()
+        UserOptimizer(state, model=model).state_tensors()
         for state, model in zip(states, models, strict=True)
     )
     assert list(first) == list(second)
@@ -78,7 +78,7 @@ def test_parts_of_a_model_may_be_compiled_or_checkpointed_on_some_workers() -> N
 def test_each_parameter_has_a_storage_of_its_own() -> None:
     """Accelerate saves one tensor of each storage, as it takes the others for tied."""
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
-    own = OwnModel(model)
+    own = UserEngine(model)
     assert len({p.untyped_storage().data_ptr() for p in model.parameters()}) == 4
     assert {p.untyped_storage().nbytes() for p in model.parameters()} == {24, 8, 4}
     own.replica.parameters.fill_(0.5)
@@ -92,7 +92,7 @@ def test_a_loop_that_counts_the_batches_of_accumulation_is_told_once(
     """A gradient scaler may leave out several steps at the start, and single ones later."""
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    own, told = OwnModel(model), []
+    own, told = UserEngine(model), []
     own.begin()
     for batch in range(12):
         if batch > 3 and batch % num_batches == 0 and batch != 9:
@@ -104,7 +104,7 @@ def test_a_loop_that_counts_the_batches_of_accumulation_is_told_once(
 
 def test_a_loop_without_batches_is_told() -> None:
     """It would go on for ever, and the others wait for it."""
-    own, batches = OwnModel(nn.Linear(1, 1)), iter([1, 2])
+    own, batches = UserEngine(nn.Linear(1, 1)), iter([1, 2])
     with pytest.warns(UserWarning, match="may be a generator, which ends after one epoch"):
         for _ in range(MANY_LOOKS):
             assert not own.is_over()
@@ -114,14 +114,14 @@ def test_a_loop_without_batches_is_told() -> None:
 def test_a_loop_that_trains_only_a_part_is_told_to_freeze_the_rest() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     for part, told in ((model, []), (model[1], ["'0.weight' and 1 other"])):
-        optimizer = OwnOptimizer(torch.optim.SGD(part.parameters()), model=model)
-        found = list(OwnModel(model, optimizer).new_warnings())
+        optimizer = UserOptimizer(torch.optim.SGD(part.parameters()), model=model)
+        found = list(UserEngine(model, optimizer).new_warnings())
         assert len(found) == len(told) and all(map(str.__contains__, found, told))
 
 
 def test_a_frozen_base_of_another_precision_is_the_same_base() -> None:
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2))
-    own = OwnModel(model)
+    own = UserEngine(model)
     about = own.values.about()
     model[1].requires_grad_(False)  # for the first rounds: its values are exchanged all the same
     assert own.values.about() == about
@@ -134,7 +134,7 @@ def test_a_frozen_base_of_another_precision_is_the_same_base() -> None:
 def test_weights_that_are_loaded_after_joining_are_the_start() -> None:
     """Those of a GPU, or of few bits, are no views of the flat vector."""
     model = nn.Linear(2, 2).bfloat16()
-    own = OwnModel(model)
+    own = UserEngine(model)
     model.load_state_dict({"weight": torch.ones(2, 2), "bias": torch.zeros(2)})
     own.begin()
     assert torch.equal(own.replica.parameters, torch.tensor([1.0, 1.0, 1.0, 1.0, 0.0, 0.0]))
@@ -144,13 +144,13 @@ def test_predictions_leave_each_module_in_its_mode() -> None:
     """Who fine-tunes a model often keeps its batch normalisation in `eval`."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[1].eval()
-    OwnModel(model, predict=lambda own: own(torch.ones(1, 2)))._predictions()
+    UserEngine(model, predict=lambda own: own(torch.ones(1, 2)))._predictions()
     assert [module.training for module in model.modules()] == [True, True, False]
 
 
 def test_a_step_outside_with_is_refused() -> None:
     with pytest.raises(ConfigError, match="enter the run first"):
-        OwnModel(nn.Linear(1, 1)).step(1.0, 1)
+        UserEngine(nn.Linear(1, 1)).step(1.0, 1)
 
 
 @pytest.mark.parametrize("inner_steps", [2, 3, 7, 50])
@@ -214,7 +214,7 @@ def test_several_optimizers_and_their_numbers_move_to_another_worker() -> None:
     optimizers = [
         (Signs([model.weight], 0.1), torch.optim.Adam([model.bias], 0.1)) for model in models
     ]
-    joined = [OwnOptimizer(*own) for own in optimizers]
+    joined = [UserOptimizer(*own) for own in optimizers]
 
     def step(index: int) -> None:
         models[index].zero_grad()
@@ -234,7 +234,7 @@ def test_several_optimizers_and_their_numbers_move_to_another_worker() -> None:
     assert torch.equal(models[0].weight, models[1].weight)
     assert torch.equal(models[0].bias, models[1].bias)
     with pytest.raises(ConfigError, match="is of 2 optimizers, and `optimizer=` has 1"):
-        OwnOptimizer(optimizers[1][0]).load_state_tensors(state)
+        UserOptimizer(optimizers[1][0]).load_state_tensors(state)
 
 
 class Counts(torch.optim.Optimizer):
@@ -252,7 +252,7 @@ def test_an_optimizer_may_count_in_its_groups_alone() -> None:
     """Beginning again sets the counter to 0, and leaves the mode that the loop has chosen."""
     models = [nn.Linear(2, 1) for _ in range(2)]
     optimizers = [Counts(model.parameters()) for model in models]
-    mine, theirs = (OwnOptimizer(own, model=m) for own, m in zip(optimizers, models, strict=True))
+    mine, theirs = (UserOptimizer(own, model=m) for own, m in zip(optimizers, models, strict=True))
     optimizers[0].param_groups[0]["train_mode"] = True
     optimizers[0].step()
     theirs.load_state_tensors(mine.state_tensors())
@@ -278,7 +278,7 @@ class Nested(torch.optim.SGD):
 def test_a_state_may_have_tensors_in_a_mapping() -> None:
     models = [nn.Linear(2, 1) for _ in range(2)]
     optimizers = [Nested(model.parameters(), lr=0.1, momentum=0.9) for model in models]
-    mine, theirs = (OwnOptimizer(own, model=m) for own, m in zip(optimizers, models, strict=True))
+    mine, theirs = (UserOptimizer(own, model=m) for own, m in zip(optimizers, models, strict=True))
     models[0](torch.ones(1, 2)).sum().backward()
     optimizers[0].step()
     mine.check()
@@ -298,12 +298,12 @@ def test_moments_find_their_parameters_whatever_the_groups() -> None:
     one = torch.optim.AdamW(models[0].parameters())
     two = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}])
     one.step()
-    state = OwnOptimizer(one, model=models[0]).state_tensors()
-    OwnOptimizer(two, model=models[1]).load_state_tensors(state)
+    state = UserOptimizer(one, model=models[0]).state_tensors()
+    UserOptimizer(two, model=models[1]).load_state_tensors(state)
     for mine, theirs in zip(models[1].parameters(), models[0].parameters(), strict=True):
         assert torch.equal(two.state[mine]["exp_avg"], one.state[theirs]["exp_avg"])
     with pytest.raises(ConfigError, match=r"has '0.bias' in optimizer 0, which does not train it"):
-        OwnOptimizer(torch.optim.AdamW(matrices), model=models[1]).load_state_tensors(state)
+        UserOptimizer(torch.optim.AdamW(matrices), model=models[1]).load_state_tensors(state)
 
 
 class Plateau(torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -340,7 +340,7 @@ def test_a_schedule_goes_on_at_another_worker(kind: str) -> None:
     ]
     schedulers = [SCHEDULES[kind](optimizer) for optimizer in optimizers]
     schedules = [
-        OwnSchedule([scheduler], OwnOptimizer(optimizer))
+        UserSchedule([scheduler], UserOptimizer(optimizer))
         for scheduler, optimizer in zip(schedulers, optimizers, strict=True)
     ]
 
@@ -357,7 +357,7 @@ def test_a_schedule_goes_on_at_another_worker(kind: str) -> None:
     schedules[1].load(json.loads(json.dumps(schedules[0].state())))
     assert rates(0, 12) == rates(1, 12)
     with pytest.raises(ConfigError, match="is of 1 schedulers and 1 groups"):
-        OwnSchedule([], OwnOptimizer(optimizers[1])).load(schedules[0].state())
+        UserSchedule([], UserOptimizer(optimizers[1])).load(schedules[0].state())
 
 
 def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
@@ -365,8 +365,8 @@ def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
-    state = OwnOptimizer(optimizer)
-    own = OwnModel(model, state, schedule=OwnSchedule([scheduler], state))
+    state = UserOptimizer(optimizer)
+    own = UserEngine(model, state, schedule=UserSchedule([scheduler], state))
     num_samples: Any = torch.tensor(2)  # which no checkpoint could hold
 
     def train(num_steps: int) -> None:
@@ -382,7 +382,7 @@ def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
             own.end(EndOfPart())
             with pytest.raises(Stopped):
                 asked.result()
-        own._turns = Turns()
+        own._turns = Handoff()
 
     for _ in range(2):
         train(5)

@@ -7,10 +7,10 @@ import socket
 
 import pytest
 
-from gossamer.cluster.coordinator.reservations import Reservations, keep_place
+from gossamer.cluster.coordinator.reservations import Reservations, reserve_index
 from gossamer.membership.protocol import ReserveRequest
-from gossamer.membership.records import Seat
-from gossamer.membership.spec import EventRefused, Plan
+from gossamer.membership.records import MemberRecord
+from gossamer.membership.spec import EventRefused, RunSpec
 
 
 class Clock:
@@ -26,8 +26,8 @@ def test_a_place_is_kept_while_its_process_lives_and_for_an_hour(
         return "accepted" if address in alive else "refused"
 
     monkeypatch.setattr("gossamer.cluster.coordinator.reservations.dial", dial)
-    plan, clock = Plan(num_workers=2, num_rounds=1, deadline_s=9.0), Clock()
-    seats = [Seat(worker, "worker") for worker in range(2)]
+    plan, clock = RunSpec(num_workers=2, num_rounds=1, deadline_s=9.0), Clock()
+    seats = [MemberRecord(worker, "worker") for worker in range(2)]
     places = Reservations(plan, lambda: seats, lambda: clock.now_s)
 
     def ask(port: int, worker: int | None = None) -> int:
@@ -58,7 +58,7 @@ async def test_the_port_of_a_process_that_was_just_killed_is_waited_for() -> Non
 
     former = socket.create_server(("127.0.0.1", 0))
     listen = f"127.0.0.1:{former.getsockname()[1]}"
-    keeping = asyncio.ensure_future(keep_place(Coordinator(), listen=listen))  # type: ignore[arg-type]
+    keeping = asyncio.ensure_future(reserve_index(Coordinator(), listen=listen))  # type: ignore[arg-type]
     await asyncio.sleep(0)
     assert not keeping.done()
     former.close()

@@ -12,7 +12,7 @@ import pytest
 
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.launch import ray_backend
-from gossamer.launch.resources import Needs, places_of
+from gossamer.launch.resources import Needs, resources_of
 
 TEXT = (Path(__file__).parents[2] / "docs" / "how-to" / "cluster.md").read_text(encoding="utf-8")
 
@@ -70,7 +70,7 @@ def test_ray_reserves_the_gpu_of_a_recipe_for_workers_only(
     ray.cluster_resources.return_value = {"GPU": float(in_cluster)} if in_cluster else {}
     monkeypatch.setattr(ray_backend, "ray_cluster", lambda: nullcontext(ray))
     needs = Needs(2, syncers=1, gpus=given, device=device)
-    with places_of("ray", needs, ClusterSettings(), Path()) as places:
+    with resources_of("ray", needs, ClusterSettings(), Path()) as places:
         places.starter(MagicMock(), "127.0.0.1:7700")
     (bundles,) = ray.util.placement_group.call_args.args
     assert [bundle.get("GPU", 0) for bundle in bundles] == [reserved, reserved, 0]

@@ -13,7 +13,7 @@ import pytest
 from processes import Cluster, Forge, Process
 
 import gossamer as gm
-from gossamer.cluster.job import own_configuration
+from gossamer.cluster.job import user_configuration
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
@@ -121,7 +121,7 @@ def test_a_cable_that_is_out_for_less_than_the_keepalive_costs_nobody_a_place(
         "rounds": 100_000, "step_time_s": 0.03, "deadline_s": 60.0,
     }  # fmt: skip
     options["coordinator_settings"] = {
-        "configuration": own_configuration(
+        "configuration": user_configuration(
             gm.LocalSGD(inner_steps=INNER_STEPS), gm.Training(workers=2, rounds=100_000), seed=0,
             deadline_s=60.0, keepalive_s=keepalive_s, moments="donor",
         )

@@ -155,6 +155,6 @@ async def stop(address: str) -> None:
     """End the run as `gossamer stop` does."""
     client = Client(address)
     try:
-        await client.dismiss(None)
+        await client.drain(None)
     finally:
         await client.close()

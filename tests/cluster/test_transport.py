@@ -191,7 +191,7 @@ def header_of(tag: Tag) -> Header:
     """Of 8 bytes from worker 0 to worker 1."""
     return Header(
         run_id="run", sender=0, receiver=1, tag=tag, dtype=torch.float32, shape=(2,),
-        traffic=PAYLOAD, message_id=bytes(16), sender_life=bytes(16),
+        traffic=PAYLOAD, message_id=bytes(16), sender_process_id=bytes(16),
     )  # fmt: skip
 
 

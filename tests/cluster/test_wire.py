@@ -28,7 +28,7 @@ HEADER = Header(
     shape=(2, 3),
     traffic=PAYLOAD,
     message_id=b"m" * 16,
-    sender_life=b"s" * 16,
+    sender_process_id=b"s" * 16,
 )
 
 texts = st.text(min_size=1, max_size=16)  # at most 64 bytes of UTF-8
@@ -43,8 +43,8 @@ headers = st.builds(
     shape=st.lists(st.integers(0, 64), max_size=7).map(tuple),
     traffic=st.sampled_from([PAYLOAD, CONTROL]),
     message_id=st.binary(min_size=16, max_size=16),
-    sender_life=st.binary(min_size=16, max_size=16),
-    receiver_life=st.binary(min_size=16, max_size=16),
+    sender_process_id=st.binary(min_size=16, max_size=16),
+    receiver_process_id=st.binary(min_size=16, max_size=16),
     retry=st.booleans(),
     note=st.none() | st.lists(st.integers(-(2**63), 2**63 - 1), max_size=16).map(tuple),
 )
@@ -264,7 +264,7 @@ def test_the_trailer_knows_its_checksum() -> None:
             Reply,
             kind=st.just("go"),
             num_bytes=st.integers(0, 2**64 - 1),
-            life=st.binary(min_size=16, max_size=16),
+            process_id=st.binary(min_size=16, max_size=16),
         ),
         st.builds(Reply, kind=st.just("progress"), num_bytes=st.integers(0, 2**64 - 1)),
         st.just(Reply("accepted")),

@@ -15,7 +15,7 @@ from torch import nn
 import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.storage.journal import Journal
 from gossamer.report.run_folder import RunFolder
 
@@ -76,7 +76,7 @@ class Noted(nn.Linear):
 
 def test_a_state_that_is_no_tensor_is_the_models_own(tmp_path: Path) -> None:
     model = Noted(2, 2)
-    state = {name: value + 1 for name, value in OwnModel(model).values.state_dict().items()}
+    state = {name: value + 1 for name, value in UserEngine(model).values.state_dict().items()}
     assert set(state) == {"weight", "bias"}
     save_model(tmp_path / "model", model, state)
     assert torch.equal(torch.load(tmp_path / "model/noted.pt")["weight"], state["weight"])
@@ -182,8 +182,8 @@ def test_a_journal_goes_on_whatever_a_message_holds(tmp_path: Path) -> None:
     told: list[str] = []
     for _ in range(2):  # the second reads what the first wrote
         journal = Journal(tmp_path, {}, told.append)
-        journal.hear("joined", {"round": 0})
-        journal.hear("warning", {"message": "one\u2028two"})
+        journal.on_event("joined", {"round": 0})
+        journal.on_event("warning", {"message": "one\u2028two"})
     assert told == []
 
 
@@ -192,8 +192,8 @@ def test_a_journal_that_cannot_be_written_is_said_once(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     journal = Journal(tmp_path / "file/worker-000", {}, told.append)
     fields: dict[str, Any] = {"message": "before it has a state"}
-    journal.hear("warning", fields)
+    journal.on_event("warning", fields)
     assert told == []
     for _ in range(2):
-        journal.hear("joined", {"round": 3})
+        journal.on_event("joined", {"round": 3})
     assert len(told) == 1 and "the run goes on without it" in told[0]

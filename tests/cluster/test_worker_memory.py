@@ -16,7 +16,7 @@ import pytest
 import torch
 from processes import Cluster
 
-from gossamer.cluster.storage.tensor_file import CLOSES, Aside
+from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
 from gossamer.utils.host_memory import return_freed_memory
 
 PROGRAM = """
@@ -59,7 +59,9 @@ def test_tensors_that_are_put_aside_come_back_bit_for_bit_and_leave_nothing(
 ) -> None:
     tensors = [torch.randn(1000), torch.empty(0), torch.tensor(3), torch.randn(7).bfloat16()]
     tensors.append(torch.arange(6).reshape(2, 3).t())
-    aside = Aside(tmp_path / "new", [partial(torch.Tensor.clone, tensor) for tensor in tensors])
+    aside = TemporaryTensors(
+        tmp_path / "new", [partial(torch.Tensor.clone, tensor) for tensor in tensors]
+    )
     assert list((tmp_path / "new").iterdir()) == []
     handle = aside._handle
     for index in (4, 0, 1, 3, 2, 0):

@@ -23,7 +23,7 @@ from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MIN, SEG
 from gossamer.errors import CollectiveFailed
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
-from gossamer.sim.network.messages import Post, SimMessage
+from gossamer.sim.network.messages import SimMessage, SimMessages
 from gossamer.testing import run_workers
 from gossamer.training.settings import Training
 
@@ -271,9 +271,9 @@ def test_a_long_vector_is_averaged_with_few_payloads_in_memory(
     """Bits and time are those of taking all means at the end."""
     monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MAX", SEGMENT_VALUES_MIN)
     values, sent, most = inputs(2, 32 * SEGMENT_VALUES_MIN), [], [0]
-    send = Post.send
+    send = SimMessages.send
 
-    def noted(post: Post, src: int, message: Outgoing, num_bytes: int) -> SimMessage:
+    def noted(post: SimMessages, src: int, message: Outgoing, num_bytes: int) -> SimMessage:
         parcel = send(post, src, message, num_bytes)
         sent.append((weakref.ref(message.payload), parcel))
         most[0] = max(most[0], sum(p() is not None or m.payload is not None for p, m in sent))
@@ -284,7 +284,7 @@ def test_a_long_vector_is_averaged_with_few_payloads_in_memory(
         await all_reduce_mean(ctx, round_.tag("x"), (0, 1), mine, Coding("bf16"))
         return mine.tolist(), ctx.now()
 
-    monkeypatch.setattr(Post, "send", noted)
+    monkeypatch.setattr(SimMessages, "send", noted)
     network = Network(bandwidth="1Mbit/s", latency="20ms")
     results = run_workers(2, work, network=network).results
     assert most[0] <= 16 and len(sent) > 128

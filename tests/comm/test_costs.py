@@ -25,10 +25,10 @@ from gossamer.errors import EncodingError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, DiLoCo, Method, build_method
 from gossamer.runtime.context import WorkerContext
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
-from gossamer.sim.network.messages import Post
+from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.sim.world import World
@@ -178,8 +178,8 @@ def test_no_round_passes_over_the_model_in_the_networks_thread(
 
     monkeypatch.setattr(WorkerContext, "compute", compute)
     for place, function in [  # of the simulated world, or training
-        (Engine, "train"), (Post, "_arrive"), (Post, "send"), (type(method), "init"),
-        (Cuts, "_measure"), (Cuts, "before_write"), (Cuts, "after_train"),
+        (Engine, "train"), (SimMessages, "_arrive"), (SimMessages, "send"), (type(method), "init"),
+        (Boundaries, "_measure"), (Boundaries, "before_write"), (Boundaries, "after_train"),
     ]:  # fmt: skip
         monkeypatch.setattr(place, function, passes.allowing(getattr(place, function)))
     monkeypatch.setattr(World, "run", passes.forbidding(World.run))

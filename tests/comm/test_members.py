@@ -27,7 +27,7 @@ def test_a_change_leaves_as_many_rounds_alone_as_it_should() -> None:
 
 def test_given_up_is_not_yet_removed() -> None:
     log = MemberLog((0, 1))
-    log.give_up(0)
+    log.evict(0)
     assert log.planned(5).workers == (0, 1)
     assert log.present(5).workers == (1,)
     assert log.is_gone(0)
@@ -50,7 +50,7 @@ def test_beginning_anew_has_another_epoch_and_forgets_nobody_who_was_lost() -> N
 
 
 events = st.lists(
-    st.tuples(st.sampled_from(("start", "remove", "add", "give_up")), st.integers(0, 3)),
+    st.tuples(st.sampled_from(("start", "remove", "add", "evict")), st.integers(0, 3)),
     max_size=40,
 )
 

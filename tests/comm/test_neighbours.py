@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import add_differences_, exchange, mix_buffers, mix_neighbours
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.errors import DataRace
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
@@ -220,7 +220,7 @@ def test_one_direction_that_fails_ends_the_wait_for_the_other(
         if ctx.worker == 1:
             await ctx.train(50)
         received = await exchange(
-            ctx, round_.tag("x"), Shown(ctx, "x", torch.zeros(1000)), [1 - ctx.worker]
+            ctx, round_.tag("x"), PeerView(ctx, "x", torch.zeros(1000)), [1 - ctx.worker]
         )
         if ctx.worker == 0 and not received:
             freed.add(int(ctx.now()))
@@ -236,7 +236,7 @@ def test_writing_to_a_payload_under_way_is_seen_and_after_the_mix_it_is_free() -
     async def careless(ctx: Context, round_: Round) -> None:
         mine = torch.zeros(1000)
         async with ctx.task_group() as tasks:
-            tasks.start(exchange(ctx, round_.tag("x"), Shown(ctx, "x", mine), [1 - ctx.worker]))
+            tasks.start(exchange(ctx, round_.tag("x"), PeerView(ctx, "x", mine), [1 - ctx.worker]))
             await ctx.train(1)
             mine.add_(1)
 
@@ -245,7 +245,7 @@ def test_writing_to_a_payload_under_way_is_seen_and_after_the_mix_it_is_free() -
 
     async def careful(ctx: Context, round_: Round) -> None:
         mine = torch.zeros(1000)
-        await exchange(ctx, round_.tag("x"), Shown(ctx, "x", mine), [1 - ctx.worker])
+        await exchange(ctx, round_.tag("x"), PeerView(ctx, "x", mine), [1 - ctx.worker])
         mine.add_(1)
 
     # the link fails at random moments: what is given up is withdrawn before the caller writes

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from gossamer.membership import state_machine
-from gossamer.membership.records import Seat, overdue
+from gossamer.membership.records import MemberRecord, overdue
 from gossamer.membership.state_machine import Membership
 from gossamer.sim.worker import SimWorker
 
@@ -39,7 +39,7 @@ def hung_workers_join_again() -> Iterator[None]:
         await idle(self)
         await boundary(self, *given)
 
-    def defective(seat: Seat, *more: Any) -> str | None:
+    def defective(seat: MemberRecord, *more: Any) -> str | None:
         return None if seat.phase == "joining" else overdue(seat, *more)
 
     with (
@@ -57,7 +57,7 @@ def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
     """
 
     def defective(
-        workers: Iterable[Seat], *, num_rounds: int, in_step: bool
+        workers: Iterable[MemberRecord], *, num_rounds: int, in_step: bool
     ) -> dict[int, int] | None:
         held = {seat.worker: seat.checkpoint_rounds for seat in workers}
         rounds = [index for own in held.values() for index in own]
@@ -66,7 +66,7 @@ def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
         chosen = max(rounds, key=lambda index: (rounds.count(index), index))
         return {worker: chosen for worker, own in held.items() if chosen in own}
 
-    return mock.patch.object(state_machine, "rounds_to_go_on_from", defective)
+    return mock.patch.object(state_machine, "rounds_to_resume_from", defective)
 
 
 def broken_links_are_not_seen() -> AbstractContextManager[Any]:

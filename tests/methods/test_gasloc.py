@@ -19,7 +19,7 @@ from gossamer.comm.news import (
     Row,
     steps_by_speed,
 )
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
@@ -324,7 +324,7 @@ def test_vectors_are_mixed_beside_the_network(
 
     monkeypatch.setattr(WorkerContext, "compute", noted)
     run(GASLoC(inner_steps=2, local_steps=local_steps), workers=2, rounds=1)
-    assert Shown in beside and add_differences_ in beside
+    assert PeerView in beside and add_differences_ in beside
 
 
 def test_who_does_not_fit_into_a_round_rests_so_that_rounds_lengthen_by_half() -> None:

@@ -118,7 +118,7 @@ def test_a_worker_adds_nothing_to_its_tape_or_metrics(tmp_path: Path) -> None:
 
     async def take_part() -> None:
         with Tape(tmp_path / "tape.jsonl", {}, told.append).part({}):
-            Journal(tmp_path, {"worker": 0}, told.append).hear("joined", {"round": 0})
+            Journal(tmp_path, {"worker": 0}, told.append).on_event("joined", {"round": 0})
 
     asyncio.run(take_part())
     assert ["has schema 99" in line for line in told] == [True, True]

@@ -45,7 +45,7 @@ class Taped:
     def _fail(self, warning: str) -> None:
         raise AssertionError(warning)
 
-    def life(self, place: int) -> bytes:
+    def process_id(self, place: int) -> bytes:
         """Return what tells a place's process from those before it."""
         return bytes([self._deaths[place]])
 
@@ -59,13 +59,13 @@ class Taped:
         if place not in self._tapes:
             process = {
                 "time_s": asyncio.get_running_loop().time(),
-                "run_id": "simulated", "place": place, "life": self.life(place).hex(),
+                "run_id": "simulated", "place": place, "life": self.process_id(place).hex(),
                 "role": "syncer" if place in ctx.syncers else "worker",
                 "workers": ctx.num_workers, "syncers": len(ctx.syncers), "rounds": ctx.num_rounds,
                 "machine": MACHINE, "configuration": self.configuration,
             }  # fmt: skip
             self._tapes[place] = Tape(self.path(place), process, self._fail)
-        ctx.course = self._tapes[place]
+        ctx.recorder = self._tapes[place]
         ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
         with self._tapes[place].part({**ways, **about}):
             yield
@@ -85,13 +85,13 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
     new_context = syncers.new_context
 
     async def taped_method(self: SimWorker, state: MethodState) -> None:
-        entry = self._newest_view().entry(self.place)
+        entry = self._newest_view().entry(self.peer_id)
         assert entry is not None and self._ctx is not None
         try:
             with taped.part(self._ctx, **entry.model_dump(exclude={"worker", "attempt"})):
                 await run_method(self, state)
         except asyncio.CancelledError:
-            taped.killed(self.place)
+            taped.killed(self.peer_id)
             raise
 
     async def taped_process(self: syncers.Syncers, place: int) -> Crash:
@@ -113,7 +113,7 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
         return crash
 
     def letter(src: int, *rest: Any) -> Letter:
-        return Letter(src, *rest, life=taped.life(src))
+        return Letter(src, *rest, process_id=taped.process_id(src))
 
     monkeypatch.setattr(SimWorker, "_run_method", taped_method)
     monkeypatch.setattr(syncers.Syncers, "_run_process", taped_process)

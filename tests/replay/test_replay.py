@@ -177,7 +177,7 @@ def test_learners_that_join_later_are_replayed_as_far_as_a_slow_one_needs_them(r
     job = job_of("decoupled_diloco", rounds=12)
     crash = CrashAt(worker=2, start=0.9, return_after=0.3)
     simulated(job, Faults(crashes=[crash]), speeds=(1.0, 0.3, 1.0))
-    begun = [part.about["round"] for part in read_tapes(run) if part.place == 2]
+    begun = [part.about["round"] for part in read_tapes(run) if part.peer_id == 2]
     assert begun[1] > 4
     outcomes = replayed(run, job, until=4)
     assert [outcome.completed for outcome in outcomes] == [4, 4, 4]

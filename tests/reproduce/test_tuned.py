@@ -19,8 +19,8 @@ from gossamer.reproduce.tuned import (
     Results,
     Try,
     TunedComparison,
-    carry_out,
     next_tries,
+    run_comparison,
 )
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.together import simulate_together
@@ -97,12 +97,12 @@ def test_a_stopped_comparison_goes_on_and_runs_nothing_twice(
 
     path = tmp_path / "new" / "results.jsonl"
     with pytest.raises(Interrupted):
-        carry_out(comparison(path, *contenders), 10, stop, stop_after_one_pass)
+        run_comparison(comparison(path, *contenders), 10, stop, stop_after_one_pass)
     assert len(path.read_text().splitlines()) == 10
     del seen[10:]  # the pass that was stopped
 
     again = comparison(path, *contenders)
-    carry_out(again, 10, StopFlag())
+    run_comparison(again, 10, StopFlag())
     assert again.num_done == again.num_runs == len(seen) == len(set(seen)) == 2 * (5 * 2 + 3)
     first, second = again.standings()
     assert first.difference is None and second.difference is not None
@@ -113,7 +113,7 @@ def test_a_stopped_comparison_goes_on_and_runs_nothing_twice(
 
 def test_a_learning_rate_that_diverges_loses(tmp_path: Path) -> None:
     wild = comparison(tmp_path / "r", Contender("a", "local_sgd"), recipe=recipe(learning_rate=1e3))
-    carry_out(wild, 30, StopFlag())
+    run_comparison(wild, 30, StopFlag())
     rows = [json.loads(line) for line in (tmp_path / "r").read_text().splitlines()]
     assert {row["learning_rate"] for row in rows if row["seed"] < 100} == {
         min(row["learning_rate"] for row in rows)
@@ -127,7 +127,7 @@ def test_a_worse_method_is_called_worse_and_the_paper_stands_beside_it(tmp_path:
     short = Contender("short", "local_sgd:inner_steps=1")
     both = comparison(tmp_path / "r", Contender("long", "local_sgd:inner_steps=20"), short)
     assert findings_of(both, "").rows == ()
-    carry_out(both, 30, StopFlag())
+    run_comparison(both, 30, StopFlag())
     found = findings_of(both, "", {"short": 3.5}).as_json()["rows"]
     assert [row["verdict"] for row in found] == ["", "worse"]
     assert [row["paper"] for row in found] == [None, 3.5]
@@ -150,14 +150,14 @@ def test_a_file_that_cannot_be_written_shows_before_the_first_run(
     (tmp_path / "results.jsonl.d").write_text("a file")
     found = comparison(tmp_path / "results.jsonl.d" / "results.jsonl", Contender("a", "diloco"))
     with pytest.raises(OSError, match=r"results\.jsonl\.d"):
-        carry_out(found, 12, StopFlag())
+        run_comparison(found, 12, StopFlag())
 
 
 def test_a_missing_device_is_no_bad_result(tmp_path: Path) -> None:
     there = recipe(device="cuda:99")
     elsewhere = comparison(tmp_path / "results", Contender("A", "diloco"), recipe=there)
     with pytest.raises(ConfigError, match="cuda:99"):
-        carry_out(elsewhere, 30, StopFlag())
+        run_comparison(elsewhere, 30, StopFlag())
     assert not (tmp_path / "results").read_text()
 
 

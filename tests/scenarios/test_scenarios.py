@@ -21,7 +21,7 @@ from processes import Cluster, Forge, Process
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, GASLoC
 from gossamer.sim.compute import Timing
-from gossamer.sim.coordinator import Office
+from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.faults.settings import (
     BrokenPath,
     CoordinatorRestart,
@@ -269,15 +269,17 @@ def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its attempts fail at once, as the others are in a later epoch. It must not use all up."""
-    after = Office._after
+    after = SimCoordinator._after
 
-    def late(office: Office, place: int, action: Callable[..., object], *args: Any) -> None:
-        if place == 0 and 20 <= office._loop.time() < 28:
-            office._loop.call_later(8, action, *args)
+    def late(
+        coordinator: SimCoordinator, place: int, action: Callable[..., object], *args: Any
+    ) -> None:
+        if place == 0 and 20 <= coordinator._loop.time() < 28:
+            coordinator._loop.call_later(8, action, *args)
         else:
-            after(office, place, action, *args)
+            after(coordinator, place, action, *args)
 
-    monkeypatch.setattr(Office, "_after", late)
+    monkeypatch.setattr(SimCoordinator, "_after", late)
     faults = Faults(crashes=[CrashAt(worker=2, start=5, return_after=16)])
     case = FaultCase(0, DiLoCo(inner_steps=2), 3, 18, 10.0, 0.001, faults, (16.0,))
     assert case.run(Steps(3)).workers == (0, 1, 2)

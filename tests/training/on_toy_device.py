@@ -398,7 +398,7 @@ def test_a_site_talks_in_host_memory_whatever_the_default_device(
     site._ranks, site._group, site._control = [0, 1], "nccl", "gloo"
     with default_device("toy"):
         for site.speaks in (True, False):
-            assert site.tell(lambda: {"steps": 3}) == {"steps": 3}
+            assert site.broadcast(lambda: {"steps": 3}) == {"steps": 3}
         site.sum([1.0])
     assert sent.pop().is_cpu
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError
@@ -254,7 +254,7 @@ def only(victim: int, work: Work) -> Callable[[Context, Round], Coroutine[Any, A
 
 
 def test_a_loop_of_ones_own_has_none() -> None:
-    own = OwnModel(nn.Linear(2, 1), None, None)
+    own = UserEngine(nn.Linear(2, 1), None, None)
     with ThreadPoolExecutor(1) as thread:
         trainer = ThreadTrainer(
             own, own.replica, thread=thread, progress=ProcessProgress(), step_time_s=0.0

@@ -12,7 +12,7 @@ PREFIX = "GOSSAMER_"
 
 
 @dataclass(frozen=True)
-class Placement:
+class WorkerEnvironment:
     """A worker's place in a run. What is None was not said.
 
     Args:
@@ -47,7 +47,7 @@ class Placement:
             )
 
     @classmethod
-    def of(cls, environment: Mapping[str, str]) -> Placement:
+    def of(cls, environment: Mapping[str, str]) -> WorkerEnvironment:
         """Return what the variables say. Raises `ConfigError` where the index is no number."""
         said = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
         worker, folder, certificates = said["worker"], said["folder"], said["certificates"]

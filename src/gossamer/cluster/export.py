@@ -19,7 +19,7 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
-from gossamer.utils.checkpoint_folders import is_empty, written_aside
+from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -134,7 +134,7 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
     Raises `OSError` if the folder cannot be written; no incomplete files are left.
     """
     try:
-        with written_aside(out) as aside, beating_while_written(aside):
+        with written_atomically(out) as aside, beating_while_written(aside):
             _write_model(aside, model, state, task)
     except (OSError, SafetensorError) as error:  # the library's error for a full disk
         raise OSError(f"cannot write {out}: {error}") from None

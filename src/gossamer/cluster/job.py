@@ -188,7 +188,7 @@ class Job:
         }
 
 
-def own_configuration(
+def user_configuration(
     method: Method,
     training: Training,
     *,

@@ -11,9 +11,9 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
-from gossamer.membership.records import ALIVE, Seat, check_none_left_behind
+from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, Plan
+from gossamer.membership.spec import KEEPALIVE_S, RunSpec
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
@@ -118,13 +118,13 @@ class CoordinatorSettings(FoundingSettings):
         """Return the run's keepalive, which all its processes share."""
         return float(self.configuration.get("keepalive_s", KEEPALIVE_S))
 
-    def plan(self) -> Plan:
+    def plan(self) -> RunSpec:
         """Return what the membership needs to know. Raises `ConfigError`."""
         if self.min_workers is not None and self.min_workers > self.workers:
             raise ConfigError(
                 f"min_workers is at most workers ({self.workers}), got {self.min_workers}"
             )
-        return Plan(
+        return RunSpec(
             num_workers=self.workers,
             num_rounds=self.rounds,
             deadline_s=self.deadline,
@@ -174,9 +174,9 @@ class CoordinatorSettings(FoundingSettings):
         return True
 
 
-def _with_checkpoints(stored: list[dict[str, Any]]) -> list[Seat]:
+def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:
     """Return stored seats, each with its last two rounds: later checkpoints are not reported."""
-    seats = [Seat.load(seat, 0.0) for seat in stored]
+    seats = [MemberRecord.load(seat, 0.0) for seat in stored]
     newest = max(seat.generation for seat in seats)
     for seat in seats:
         saved = seat.checkpoint_rounds if seat.generation == newest else ()

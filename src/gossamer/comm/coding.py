@@ -50,16 +50,16 @@ class Coding:
     residual: Tensor | None = None
     since: Tensor | None = None
 
-    def of(self, values: Tensor) -> Written:
+    def of(self, values: Tensor) -> EncodedVector:
         """`values` [n] under this coding; a view of them."""
         if self.codec == PLAIN:
-            return Written(values, values, None, ())
+            return EncodedVector(values, values, None, ())
         source = values if self.residual is None else values + self.residual
         length = (values.numel() - self.exact_tail) // self.parts
         pieces = [(length, self.codec)] * self.parts
         if self.exact_tail:
             pieces.append((self.exact_tail, PLAIN))
-        return Written(values, source, self.residual, tuple(pieces))
+        return EncodedVector(values, source, self.residual, tuple(pieces))
 
 
 AS_IS = Coding()
@@ -149,7 +149,7 @@ class Averaged:
 
 
 @dataclass(slots=True, eq=False)  # not frozen: an average of M workers makes M^2 of them
-class Written:
+class EncodedVector:
     """A part of a vector, and how it is written.
 
     Args:
@@ -164,14 +164,14 @@ class Written:
     residual: Tensor | None
     pieces: tuple[_Piece, ...]
 
-    def split(self, count: int) -> list[Written]:
+    def split(self, count: int) -> list[EncodedVector]:
         """`count` parts, as even as possible; views."""
         views = self.values.tensor_split(count)
         if not self.pieces:
-            return [Written(view, view, None, ()) for view in views]
+            return [EncodedVector(view, view, None, ()) for view in views]
         spans = itertools.pairwise(itertools.accumulate((v.numel() for v in views), initial=0))
         return [
-            Written(
+            EncodedVector(
                 self.values[start:end],
                 self.source[start:end],
                 None if self.residual is None else self.residual[start:end],
@@ -260,12 +260,12 @@ class Written:
         if self.residual is not None and averaged.exact is not None:
             torch.sub(averaged.exact, self.values, out=self.residual).mul_(averaged.parts)
 
-    def onto(self, place: Tensor) -> Written:
+    def onto(self, place: Tensor) -> EncodedVector:
         """The same with its values in `place` [n], which is written to instead of them."""
         place.copy_(self.values)
         return replace(self, values=place)
 
-    def write_to(self, parts: Sequence[Written]) -> None:
+    def write_to(self, parts: Sequence[EncodedVector]) -> None:
         """Give these parts what has become of the copies that `joined` made of them."""
         sizes = [part.values.numel() for part in parts]
         for part, values in zip(parts, _cut_to(self.values, sizes), strict=True):
@@ -276,13 +276,13 @@ class Written:
                 part.residual.copy_(residual)
 
 
-def joined(parts: Sequence[Written]) -> Written:
+def joined(parts: Sequence[EncodedVector]) -> EncodedVector:
     """Parts one behind the other, in copies."""
     values = torch.cat([part.values for part in parts])
     if not parts[0].pieces:
-        return Written(values, values, None, ())
+        return EncodedVector(values, values, None, ())
     residual = [part.residual for part in parts if part.residual is not None]
-    return Written(
+    return EncodedVector(
         values,
         torch.cat([part.source for part in parts]),
         torch.cat(residual) if residual else None,

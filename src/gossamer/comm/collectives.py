@@ -38,7 +38,7 @@ from gossamer.comm.agreement import (
     wait_for_change,
 )
 from gossamer.comm.checks import checksum
-from gossamer.comm.coding import AS_IS, Averaged, Coding, Written, joined, own_coding
+from gossamer.comm.coding import AS_IS, Averaged, Coding, EncodedVector, joined, own_coding
 from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
@@ -275,7 +275,7 @@ async def _give_up(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed)
             transfer.cancel()
 
 
-def _take(chunk: Written, result: Tensor | None) -> int:
+def _take(chunk: EncodedVector, result: Tensor | None) -> int:
     """Write a peer's result to its chunk; the checksum of what is there then."""
     if result is not None:
         chunk.take(result)
@@ -439,7 +439,7 @@ async def _receive_all(
     ctx: Context,
     tag: Tag,
     peers: Sequence[int],
-    chunks: Mapping[int, Written | Vote],
+    chunks: Mapping[int, EncodedVector | Vote],
     transfers: Mapping[int, Transfer] | None = None,
     *,
     missed: _Missed | None = None,

@@ -10,7 +10,7 @@ from torch import Tensor
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import exchange
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.mixing.meetings import Meeting, meetings_of_round
 from gossamer.mixing.topologies import Topology
 
@@ -57,7 +57,7 @@ class Meetings:
         topology: who may meet; a fixed graph.
         rate: meetings of a worker per step, on average.
         num_steps: of the round.
-        coding: see `Shown`.
+        coding: see `PeerView`.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Meetings:
 
         Raises `NonFiniteError` where `values` are not finite; nothing was sent.
         """
-        mine = await self._ctx.compute(Shown, self._ctx, self._kind, values, coding=self._coding)
+        mine = await self._ctx.compute(PeerView, self._ctx, self._kind, values, coding=self._coding)
         partner = meeting.partner_of(self._ctx.worker)
         if partner not in self._present:
             self._ctx.record("skipped_meetings", 1.0)

@@ -10,14 +10,16 @@ from torch import Tensor
 
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round, Transfer
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of
 
 
-async def exchange(ctx: Context, tag: Tag, mine: Shown, peers: Sequence[int]) -> dict[int, Tensor]:
+async def exchange(
+    ctx: Context, tag: Tag, mine: PeerView, peers: Sequence[int]
+) -> dict[int, Tensor]:
     """Send my values to each peer and take theirs, full duplex.
 
     An edge holds where the peer's payload has arrived here and ours was accepted there, so both
@@ -50,7 +52,7 @@ async def exchange(ctx: Context, tag: Tag, mine: Shown, peers: Sequence[int]) ->
     return received
 
 
-async def swap(ctx: Context, tag: Tag, mine: Shown, peer: int) -> Tensor | None:
+async def swap(ctx: Context, tag: Tag, mine: PeerView, peer: int) -> Tensor | None:
     """Send my values to a peer and take its own; None where the edge did not hold."""
     return (await exchange(ctx, tag, mine, (peer,))).get(peer)
 
@@ -59,7 +61,7 @@ _Receiving = asyncio.Task[Tensor | None]
 
 
 async def _received(
-    ctx: Context, peer: int, tag: Tag, mine: Shown, transfer: Transfer
+    ctx: Context, peer: int, tag: Tag, mine: PeerView, transfer: Transfer
 ) -> Tensor | None:
     """Return the peer's values, or None where they did not come in time, or damaged.
 
@@ -131,7 +133,7 @@ async def mix_neighbours(
             `MixingGraph.neighbours`.
         step: position in the round, where a round has several.
         traffic, exact: see `traffic_of`.
-        coding: see `Shown`.
+        coding: see `PeerView`.
 
     Returns:
         The peers that were mixed with.
@@ -139,7 +141,7 @@ async def mix_neighbours(
     Raises `NonFiniteError` where this worker's own values are not finite; nothing was sent.
     """
     traffic = traffic_of(traffic, exact=exact)
-    mine = await ctx.compute(Shown, ctx, kind, values, traffic=traffic, coding=coding)
+    mine = await ctx.compute(PeerView, ctx, kind, values, traffic=traffic, coding=coding)
     peers = [peer for peer, _ in neighbours]
     tag = round_.tag(kind, step=step)
     received = await exchange(ctx, tag, mine, peers)
@@ -166,7 +168,7 @@ async def mix_buffers(
     if replica.counters.numel():
         tag = round_.tag("counters", step=step)
         peers = [peer for peer, _ in neighbours]
-        mine = Shown(ctx, "counters", replica.counters, traffic=CONTROL, is_bounded=False)
+        mine = PeerView(ctx, "counters", replica.counters, traffic=CONTROL, is_bounded=False)
         received = await exchange(ctx, tag, mine, peers)
         for theirs in received.values():
             torch.maximum(replica.counters, theirs, out=replica.counters)

@@ -21,7 +21,7 @@ from torch import Tensor
 from gossamer.comm.checks import checked
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import swap
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError
 
@@ -102,7 +102,7 @@ class News:
 
     async def swap(self, ctx: Context, round_: Round, kind: str, peer: int) -> bool:
         """Exchange rows with a peer; whether it is there, and both ends know it."""
-        mine = Shown(ctx, kind, self._payload(), traffic=CONTROL, is_bounded=False)
+        mine = PeerView(ctx, kind, self._payload(), traffic=CONTROL, is_bounded=False)
         theirs = await swap(ctx, round_.tag(kind), mine, peer)
         if theirs is None:
             return False

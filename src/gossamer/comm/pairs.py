@@ -6,7 +6,7 @@ from torch import Tensor
 
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 
 
@@ -27,7 +27,7 @@ async def average_pair(
 
     With a codec each moves half of the way that the payloads tell of: `x + (Q(y) - Q(x)) / 2`. Then
     the sum is conserved (to rounding), and the two differ by what the codec could not hold.
-    `parts`, `coding`: see `Shown`.
+    `parts`, `coding`: see `PeerView`.
     """
     if partner is None:
         return True
@@ -54,7 +54,7 @@ async def partners_values(
     any longer, and they need no copy. With a codec they are as they look from here: my own and the
     difference that the payloads tell of.
     """
-    mine = await ctx.compute(Shown, ctx, kind, values, parts=parts, coding=coding)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
     tag = round_.tag(kind)
     transfer = ctx.send(partner, tag, mine.payload)
     try:

@@ -9,7 +9,7 @@ from torch import Tensor
 from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import LAST_LOOK
 from gossamer.comm.context import Context, Round
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 
 
@@ -34,7 +34,7 @@ async def push_shares(
             which no codec touches. What a codec cannot hold of a share its sender keeps.
         arcs: (from, to), all of this step, the same on all workers.
         step: position in the round, where a round has several.
-        coding: see `Shown`.
+        coding: see `PeerView`.
 
     Raises `NonFiniteError` where `mass` is not finite, or more than the codec can hold; nothing was
     sent.
@@ -43,7 +43,7 @@ async def push_shares(
     senders = [a for a, b in arcs if b == ctx.worker]
     tag = round_.tag(kind, step=step)
     split = await ctx.compute(lambda: mass.mul_(1 / (1 + len(receivers))).clone())
-    share = await ctx.compute(Shown, ctx, kind, split, exact_tail=1, coding=coding)
+    share = await ctx.compute(PeerView, ctx, kind, split, exact_tail=1, coding=coding)
     if (kept := await ctx.compute(share.kept)) is not None:
         await ctx.compute(mass.add_, kept, alpha=len(receivers))
     transfers = [ctx.send(peer, tag, share.payload) for peer in receivers]

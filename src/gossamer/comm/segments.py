@@ -13,7 +13,7 @@ from torch import Tensor
 
 from gossamer.comm.agreement import digest_of
 from gossamer.comm.checks import clipped, has_equals
-from gossamer.comm.coding import Averaged, Written
+from gossamer.comm.coding import Averaged, EncodedVector
 from gossamer.comm.context import Context, Transfer
 from gossamer.comm.shown import encoding_errors
 from gossamer.comm.tags import Tag
@@ -41,7 +41,7 @@ class Flight:
 
     tag: Tag
     workers: tuple[int, ...]
-    chunks: dict[int, Written]  # views of the values, by owner
+    chunks: dict[int, EncodedVector]  # views of the values, by owner
     payloads: dict[int, Tensor]  # mine, by owner; kept for error feedback only
     transfers: dict[int, Transfer]  # mine, by owner
     traffic: Traffic
@@ -87,7 +87,12 @@ class Pipeline:
     """The segments of one average, whose contributions leave before they are waited for."""
 
     def __init__(
-        self, ctx: Context, tag: Tag, workers: tuple[int, ...], vector: Written, traffic: Traffic
+        self,
+        ctx: Context,
+        tag: Tag,
+        workers: tuple[int, ...],
+        vector: EncodedVector,
+        traffic: Traffic,
     ) -> None:
         self._ctx, self._tag, self._traffic = ctx, tag, traffic
         count = num_segments(vector.values.numel(), len(workers)) if ctx.cuts_averages else 1
@@ -128,7 +133,7 @@ class Pipeline:
 
 
 async def send_contributions(
-    ctx: Context, tag: Tag, workers: tuple[int, ...], vector: Written, traffic: Traffic
+    ctx: Context, tag: Tag, workers: tuple[int, ...], vector: EncodedVector, traffic: Traffic
 ) -> Flight:
     """Send each chunk of this worker's vector to its owner.
 

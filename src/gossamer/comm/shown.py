@@ -41,7 +41,7 @@ def encoding_errors(ctx: Context, kind: str) -> Iterator[None]:
         raise non_finite(ctx, f"{kind} vector ({error})") from error
 
 
-class Shown:
+class PeerView:
     """A worker's values as its mixing partners see them, and theirs as it sees them.
 
     Args:

@@ -66,7 +66,7 @@ def check_state(state: object, replica: Replica) -> MethodState:
     if not isinstance(state, MethodState):
         raise ConfigError(f"the method's `init`: a MethodState has to be returned; got {state!r}")
     state_scalars(state)
-    own = {tensor.untyped_storage()._cdata for tensor in places_of(replica, {}).values()}
+    own = {tensor.untyped_storage()._cdata for tensor in tensors_by_name(replica, {}).values()}
     for name, tensor in state_tensors(state).items():
         if tensor.untyped_storage()._cdata in own:
             raise ConfigError(
@@ -111,7 +111,7 @@ def settle(state: MethodState, replica: Replica) -> None:
         state.residuals[name] = to_device(residual, device)
 
 
-def places_of(replica: Replica, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def tensors_by_name(replica: Replica, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a replica's tensors, and those of a method's state, by their names; not copies."""
     return {
         "parameters": replica.parameters,
@@ -150,7 +150,7 @@ def set_progress(replica: Replica, saved: Mapping[str, Any]) -> None:
 
 def put_back(replica: Replica, tensors: Mapping[str, Tensor], progress: Mapping[str, Any]) -> None:
     """Give a replica copies of its tensors and inner moments, by their names, and its progress."""
-    for name, place in places_of(replica, {}).items():
+    for name, place in tensors_by_name(replica, {}).items():
         place.copy_(tensors[name])
     set_progress(replica, progress)
     if replica.optimizer is not None:

@@ -330,7 +330,7 @@ def run_comparison(
         with stopping_on_signals() as stop:
             runner = Runner(jobs, on, stop, resume_command(comparison.path))
             tune(comparison, runner)
-            runner.carry_out(comparison)
+            runner.run(comparison)
     except ConfigError:
         lock.release()  # its file would keep the folder
         comparison.discard()

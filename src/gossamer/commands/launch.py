@@ -164,7 +164,7 @@ def _launch_program(
         plan = program_session.stopped_run(resume, given, changes)
     else:
         plan = program_session.new_run(given, changes, out)
-    summary = program_session.carry_out(plan)
+    summary = program_session.run_program(plan)
     if json:
         print_json(summary)
     else:
@@ -193,7 +193,7 @@ def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) ->
         print_note(note)
     if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
         print_note("this run ignores cluster.listen: on Ray each process takes a free port")
-    summary = _carry_out(plan, on, gpus)
+    summary = _run(plan, on, gpus)
     row = row_of(plan.folder)
     if json:
         print_json(summary)
@@ -269,12 +269,12 @@ def _as_launched(recipe: Recipe) -> Recipe:
     return recipe.model_copy(update={"run": run})
 
 
-def _carry_out(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
+def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     """Run it. An error leaves with notes: where the files are, and how to go on."""
     import torch
 
     from gossamer.launch.recipe_session import STORE, RecipeSession
-    from gossamer.launch.resources import Needs, places_of
+    from gossamer.launch.resources import Needs, resources_of
     from gossamer.launch.session import follow
 
     recipe, folder = plan.recipe, plan.folder
@@ -290,7 +290,7 @@ def _carry_out(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     try:
         return follow(
             f"{recipe.method.name}, {workers} workers", folder.path,
-            places_of(on, needs, recipe.cluster, folder.path),
+            resources_of(on, needs, recipe.cluster, folder.path),
             lambda places, view: RecipeSession(plan, places, view),
         )  # fmt: skip
     except ConfigError:
@@ -326,7 +326,7 @@ def _check_room(recipe: Recipe, job: Job) -> None:
 def _check_local(recipe: Recipe) -> None:
     """Raise `ConfigError` where a process of this machine would be refused."""
     from gossamer.cluster.net.addresses import is_wildcard, split_address
-    from gossamer.cluster.net.certs import place_name
+    from gossamer.cluster.net.certs import peer_name
     from gossamer.deployment import credentials_of
 
     workers, cluster = recipe.train.workers, recipe.cluster
@@ -343,4 +343,4 @@ def _check_local(recipe: Recipe) -> None:
             f"{cluster.listen}; use port 0 (any free one), or leave it out"
         )
     for place in places:
-        credentials_of(cluster.certificates, place_name(place, workers))
+        credentials_of(cluster.certificates, peer_name(place, workers))

@@ -25,7 +25,7 @@ from gossamer.commands.options import (
     print_json,
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
-from gossamer.launch.program_recipe import SETTINGS, of_own_loops
+from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.files import refuse_url
@@ -143,7 +143,7 @@ def coordinator(
     _log_with_times()
     require_cluster_extra()
     from gossamer.cluster.coordinator.server import serve
-    from gossamer.cluster.net.certs import place_in_words
+    from gossamer.cluster.net.certs import describe_peer
     from gossamer.deployment import coordinator_of, credentials_of
 
     loaded, configuration = _coordinated(recipe, method, workers, rounds, changes or [])
@@ -151,7 +151,7 @@ def coordinator(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
     )
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
-    name = partial(place_in_words, num_workers=settings.workers, num_syncers=settings.syncers)
+    name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
 
     def tell_address(address: str) -> None:
         print_note(f"coordinator at {address}")
@@ -210,7 +210,7 @@ def _coordinated(
 def _tell(name: Callable[[int], str], kind: str, fields: dict[str, Any]) -> None:
     """Print an event of a coordinator."""
     if fields.get("start") != "wait":  # which says only that nothing is decided yet
-        tell_people(kind, fields, name=name)
+        print_event(kind, fields, name=name)
 
 
 def _worker_command(
@@ -236,7 +236,7 @@ def _of_own_loops(
             "give a RECIPE, or --method, --workers and --rounds for programs that join by "
             "themselves"
         )
-    return of_own_loops(method, workers, rounds, changes, allowed=SETTINGS, base=Path.cwd())
+    return of_user_loops(method, workers, rounds, changes, allowed=SETTINGS, base=Path.cwd())
 
 
 def worker(
@@ -378,7 +378,7 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
     except TooLate as error:
         if not tied:
             raise
-        tell_launcher("warning", {"message": str(error)})  # which has the others' results
+        emit_to_launcher("warning", {"message": str(error)})  # which has the others' results
         return
     except (Interrupted, RunFailed) as error:
         if process.summary is not None:  # spoilt, and written all the same
@@ -393,7 +393,7 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
 def _tell_end(process: Process, summary: dict[str, Any], *, tied: bool, json: bool) -> None:
     """Report that a process has written its results."""
     if tied:
-        tell_launcher("end", summary)
+        emit_to_launcher("end", summary)
     elif json:
         print_json(summary)
     else:
@@ -435,17 +435,17 @@ def _wait_for_launcher(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]
 
 def teller(*, tied: bool) -> Events:
     """Return what hears of a process's events: the launcher that has started it, or people."""
-    return tell_launcher if tied else tell_people
+    return emit_to_launcher if tied else print_event
 
 
-def tell_launcher(kind: str, fields: dict[str, Any]) -> None:
+def emit_to_launcher(kind: str, fields: dict[str, Any]) -> None:
     """Write an event as one line; nothing where the launcher is gone (this worker ends then)."""
     line = json.dumps({"kind": kind, **fields}) + "\n"
     with contextlib.suppress(BrokenPipeError):
         os.write(1, line.encode())
 
 
-def tell_people(
+def print_event(
     kind: str, fields: dict[str, Any], *, name: Callable[[int], str] = "worker {}".format
 ) -> None:
     """Write an event as one line to stderr, with the time; `name` as in `event_line`."""

@@ -291,7 +291,7 @@ def _simulate(
     json: bool,
 ) -> None:
     """Simulate the run with its other faults, as the workers would have acted otherwise."""
-    from gossamer.commands.train import train_and_tell
+    from gossamer.commands.train import train_and_report
     from gossamer.deployment import job_of
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
@@ -320,4 +320,4 @@ def _simulate(
         f"this is a simulation with {len(taped.faults) - len(set(without))} of {len(taped.faults)} "
         f"faults, as the workers act differently without the others"
     )
-    train_and_tell(prepared, RunFolder.create(out, recipe), json=json)
+    train_and_report(prepared, RunFolder.create(out, recipe), json=json)

@@ -50,7 +50,7 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
     if json:
         print_json(answer)
         return
-    from gossamer.cluster.net.certs import place_in_words
+    from gossamer.cluster.net.certs import describe_peer
     from gossamer.report.cluster_view import worker_table
     from gossamer.report.event_lines import event_line
     from gossamer.report.tables import stdout_console
@@ -60,7 +60,7 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
     syncers = sum(row["role"] == "syncer" for row in answer["workers"])
-    name = partial(place_in_words, num_workers=answer["num_workers"], num_syncers=syncers)
+    name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
     for event in answer["events"]:
         at = datetime.now() - timedelta(seconds=event["age_s"])
         line = event_line(event["kind"], event["fields"], name=name)

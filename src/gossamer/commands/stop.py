@@ -25,7 +25,7 @@ def stop(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fals
 
         gossamer stop 10.0.0.1:7700 --certs certs
     """
-    first = ask(run, certs, lambda client: client.dismiss(None))
+    first = ask(run, certs, lambda client: client.drain(None))
     if json:
         print_json({"round": first})
     else:
@@ -51,7 +51,7 @@ def drain(
 
         gossamer drain 10.0.0.1:7700 3 --certs certs
     """
-    first = ask(run, certs, lambda client: client.dismiss(worker))
+    first = ask(run, certs, lambda client: client.drain(worker))
     if json:
         print_json({"worker": worker, "round": first})
     else:

@@ -100,20 +100,20 @@ def train(
             f"give a RECIPE to train ({gossamer_command('recipes')} lists the shipped ones), or "
             f"--resume DIR to continue a stopped run"
         )
-    train_and_tell(prepared, folder, checkpoint, json=json)
+    train_and_report(prepared, folder, checkpoint, json=json)
 
 
-def train_and_tell(
+def train_and_report(
     prepared: Prepared, folder: RunFolder, checkpoint: Path | None = None, *, json: bool
 ) -> None:
     """Simulate a run in its folder, from a checkpoint where one is given, and print its results."""
-    from gossamer.experiments.single import carry_out, stopping_on_signals
+    from gossamer.experiments.single import run_simulation, stopping_on_signals
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.progress import Display
     from gossamer.report.tables import comparison_table, stdout_console
 
     with Display(1) as display, stopping_on_signals() as stop:
-        summary = carry_out(
+        summary = run_simulation(
             prepared,
             folder,
             label=prepared.recipe.method.name,

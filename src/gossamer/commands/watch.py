@@ -87,7 +87,7 @@ def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
         with one_at_a_time:
             answer = ask(address, certs, lambda client: client.status()).model_dump(mode="json")
             return Page(
-                f"Gossamer: {address}", [followed.hear(answer, time.monotonic())], live=True
+                f"Gossamer: {address}", [followed.on_status(answer, time.monotonic())], live=True
             )
 
     return newest

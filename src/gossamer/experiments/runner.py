@@ -1,6 +1,6 @@
 """The runs of a comparison: in turn, side by side in processes, or on the nodes of a Ray cluster.
 
-All three carry out a run by `carry_out_entry`, and leave the same files.
+All three carry out a run by `run_entry`, and leave the same files.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import torch
 from rich.console import Console
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
-from gossamer.experiments.single import carry_out, device_note
+from gossamer.experiments.single import device_note, run_simulation
 from gossamer.plan.model import planned_model
 from gossamer.recipe.loading import Recipe, build_recipe, dump_recipe
 from gossamer.recipe.validation import Prepared, prepare
@@ -35,7 +35,7 @@ from gossamer.report.run_folder import RunFolder
 from gossamer.sim.listener import StopFlag
 from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.training.layout import ParameterLayout
-from gossamer.utils.checkpoint_folders import written_aside
+from gossamer.utils.checkpoint_folders import written_atomically
 from gossamer.utils.shell import print_note
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
@@ -60,7 +60,7 @@ class Runner:
     stop: StopFlag
     again: str
 
-    def carry_out(self, comparison: Comparison) -> None:
+    def run(self, comparison: Comparison) -> None:
         """Carry out the runs that are left.
 
         A run that fails is recorded in its folder and does not keep the others from running. Raises
@@ -88,7 +88,7 @@ class Runner:
             for entry in left:
                 try:
                     plan = _prepared(comparison.recipe_of(entry), is_plan=comparison.is_plan)
-                    carry_out_entry(
+                    run_entry(
                         comparison, entry, plan, display=display, stop=self.stop, again=self.again
                     )
                 except ConfigError as error:
@@ -161,7 +161,7 @@ class Runner:
 
         with ray_cluster() as ray:
             waiting = {}
-            task = ray.remote(carry_out_elsewhere)
+            task = ray.remote(run_remotely)
             for entry in left:
                 recipe = comparison.recipe_of(entry)
                 device = recipe.train.device if recipe.run.numerics == "real" else "cpu"
@@ -277,7 +277,7 @@ def _prepared(recipe: Recipe, *, is_plan: bool) -> Prepared:
     return replace(prepared, task=model, layout=layout)
 
 
-def carry_out_entry(
+def run_entry(
     comparison: Comparison,
     entry: ComparedRun,
     plan: Prepared,
@@ -297,14 +297,14 @@ def carry_out_entry(
     else:
         shutil.rmtree(folder.path, ignore_errors=True)  # of a run killed before it saved
         folder = RunFolder.create(folder.path, plan.recipe)
-    _carry_out(plan, folder, entry.name, display, stop, resume=checkpoint, resume_command=again)
+    _run(plan, folder, entry.name, display, stop, resume=checkpoint, resume_command=again)
 
 
-def _carry_out(
+def _run(
     plan: Prepared, folder: RunFolder, name: str, display: Display, stop: StopFlag, **how: Any
 ) -> None:
     try:
-        carry_out(plan, folder, label=name, display=display, stop=stop, **how)
+        run_simulation(plan, folder, label=name, display=display, stop=stop, **how)
     except (ConfigError, Interrupted):
         raise
     except GossamerError as error:  # which is in the folder now
@@ -344,12 +344,12 @@ def _run_in_process(path: Path, entry: ComparedRun, again: str) -> bool:
     with suppress(Interrupted), Relay(_news) as display:
         comparison = Comparison.reopen(path)
         plan = _prepared(comparison.recipe_of(entry), is_plan=comparison.is_plan)
-        carry_out_entry(comparison, entry, plan, display=display, stop=_halt, again=again)
+        run_entry(comparison, entry, plan, display=display, stop=_halt, again=again)
         return True
     return False
 
 
-def carry_out_elsewhere(
+def run_remotely(
     name: str, recipe: str, is_plan: bool = False
 ) -> tuple[dict[str, bytes], str | None]:
     """Carry out a recipe on a node that does not have the comparison's folder.
@@ -361,7 +361,7 @@ def carry_out_elsewhere(
     with tempfile.TemporaryDirectory(prefix="gossamer-") as place:
         folder = RunFolder.create(Path(place) / "run", plan.recipe)
         with Display(1, Console(quiet=True)) as display:
-            _carry_out(plan, folder, name, display, StopFlag())
+            _run(plan, folder, name, display, StopFlag())
         files = (path for path in sorted(folder.path.rglob("*")) if path.is_file())
         contents = {str(path.relative_to(folder.path)): path.read_bytes() for path in files}
     return contents, device_note(plan.recipe)
@@ -369,7 +369,7 @@ def carry_out_elsewhere(
 
 def _put(folder: RunFolder, files: dict[str, Any]) -> None:
     """Write the files of a run that was carried out elsewhere; all of them appear at once."""
-    with written_aside(folder.path) as aside:
+    with written_atomically(folder.path) as aside:
         for name, content in files.items():
             (aside / name).parent.mkdir(parents=True, exist_ok=True)
             (aside / name).write_bytes(content)

@@ -22,7 +22,7 @@ from gossamer.report.progress import Display
 from gossamer.report.run_folder import FolderListener, RunFolder
 from gossamer.runtime.memory import plan_memory
 from gossamer.sim.listener import Listener, StopFlag
-from gossamer.sim.run_state import count_places
+from gossamer.sim.run_state import count_peers
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
@@ -44,7 +44,7 @@ def check_simulated(recipe: Recipe, instead: str) -> None:
         print_note(note)
 
 
-def carry_out(
+def run_simulation(
     prepared: Prepared,
     folder: RunFolder,
     *,
@@ -111,7 +111,7 @@ def _how_to_go_on(folder: RunFolder, command: str | None) -> str:
 
 def check_room(recipe: Recipe, layout: ParameterLayout, *, num_devices: int = 1) -> None:
     """Raise `ConfigError` where all replicas of a run on this machine take more than there is."""
-    places = count_places(recipe.method, recipe.train.workers, recipe.faults)
+    places = count_peers(recipe.method, recipe.train.workers, recipe.faults)
     device = find_device(recipe.train.device)
     if recipe.run.world == "cluster" and device.type != "cpu":
         places -= recipe.method.num_syncers  # their processes use host memory

@@ -97,7 +97,7 @@ def tune(comparison: Comparison, runner: Runner) -> None:
             number = min(TOGETHER, tuning.tries - num_before)
             new = [_next(tries, target, ranges, number, tuning) for target in targets]
             tries.plan([*tries.entries, *(entry for entries in new for entry in entries)])
-        runner.carry_out(tries)
+        runner.run(tries)
     tries.write()
     best = {target.label: _best(tries, target, len(ranges)) for target in targets}
     comparison.plan([

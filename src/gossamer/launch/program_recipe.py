@@ -28,7 +28,7 @@ SETTINGS = (
 )
 
 
-def of_own_loops(
+def of_user_loops(
     method: str,
     workers: int,
     rounds: int,
@@ -46,7 +46,7 @@ def of_own_loops(
 
     Raises `ConfigError` for others, and for a method that needs to know the model.
     """
-    from gossamer.cluster.job import DEADLINE_S, own_configuration
+    from gossamer.cluster.job import DEADLINE_S, user_configuration
     from gossamer.recipe.loading import build_recipe, variant
     from gossamer.recipe.overrides import apply_overrides
 
@@ -68,7 +68,7 @@ def of_own_loops(
         raise ConfigError(
             f"{recipe.method.name} needs a syncer, which must know the model; use a RECIPE"
         )
-    return recipe, own_configuration(
+    return recipe, user_configuration(
         recipe.method,
         recipe.train,
         seed=recipe.seed,

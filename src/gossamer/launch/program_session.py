@@ -11,15 +11,15 @@ from typing import Any
 
 from pydantic import Field
 
-from gossamer.cluster.environment import Placement
+from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.export import worker_folder
 from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.program_recipe import SETTINGS, of_own_loops
+from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.launch.programs import Program, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round
-from gossamer.launch.resources import Needs, On, Places, places_of
+from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.session import Session, follow
 from gossamer.membership.protocol import Status
 from gossamer.recipe.loading import Recipe
@@ -57,7 +57,7 @@ class LaunchedProgram(Settings):
 
     def resolved(self) -> tuple[Recipe, dict[str, Any]]:
         """Return the run's recipe, and the configuration that all workers must share."""
-        return of_own_loops(
+        return of_user_loops(
             self.method, self.workers, self.rounds, self.changes,
             allowed=(*SETTINGS, "cluster.restarts"), base=self.directory,
         )  # fmt: skip
@@ -134,7 +134,7 @@ def _write_about(folder: Path, asked: LaunchedProgram) -> None:
     write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
 
 
-def carry_out(plan: ProgramPlan) -> dict[str, Any]:
+def run_program(plan: ProgramPlan) -> dict[str, Any]:
     """Carry a run out; its summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
     asked, folder = plan.asked, plan.folder
     recipe, _ = asked.resolved()
@@ -143,7 +143,7 @@ def carry_out(plan: ProgramPlan) -> dict[str, Any]:
         return follow(
             f"{recipe.method.name}, {asked.workers} workers",
             folder,
-            places_of(
+            resources_of(
                 asked.on, Needs(asked.workers, cpus=asked.cpus, gpus=asked.gpus),
                 recipe.cluster, folder,
             ),
@@ -174,7 +174,7 @@ class ProgramSession(Session):
     stopping = "stopping the programs (again: at once)"
     too_late = "killed, as they did not end in time"
 
-    def __init__(self, plan: ProgramPlan, places: Places, view: ClusterView) -> None:
+    def __init__(self, plan: ProgramPlan, places: Resources, view: ClusterView) -> None:
         self._plan, (recipe, configuration) = plan, plan.asked.resolved()
         settings = coordinator_of(
             recipe,
@@ -192,7 +192,7 @@ class ProgramSession(Session):
 
     def _program(self, place: int, coordinator: str) -> Program:
         folder = self._plan.folder.resolve()
-        placement = Placement(
+        placement = WorkerEnvironment(
             coordinator=coordinator,
             worker=place,
             folder=folder,
@@ -206,23 +206,23 @@ class ProgramSession(Session):
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Do nothing: the coordinator's store and the workers' own folders have it."""
 
-    def _hear_worker(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+    def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._gave_up |= kind == "given_up"
         if kind == "says":
             self._view.say(f"{worker} | {fields['line']}")
         else:
-            super()._hear_worker(worker, kind, fields)
+            super()._on_worker_event(worker, kind, fields)
 
     def _time_s(self) -> float:
         return 0.0 if self._began_s is None else time.monotonic() - self._began_s
 
     async def _supervise(self) -> None:
         await super()._supervise()
-        self._tell_rounds()
+        self._show_rounds()
 
     def _show(self) -> None:
         super()._show()
-        self._tell_rounds()
+        self._show_rounds()
 
     def _let_end(self) -> None:
         """End the programs that joined too late, and wait for the others."""
@@ -238,7 +238,7 @@ class ProgramSession(Session):
             if names := ", ".join(str(w) for w in self._supervisor.alive if w in self._finished):
                 self._view.say(f"the run is over; waiting for the program of worker {names} to end")
 
-    def _tell_rounds(self) -> None:
+    def _show_rounds(self) -> None:
         status = self._coordinator.status()
         self._finished = {row.worker for row in status.workers if row.phase == "finished"}
         figures = self._figures(status)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from gossamer.cluster.environment import Placement
+from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class SiteProgram:
 
     words: tuple[str, ...]
     directory: Path
-    placement: Placement
+    placement: WorkerEnvironment
     log: Path
     devices: str | None = None
 

@@ -41,12 +41,12 @@ class Host:
     async def start(self) -> str:
         """Start it, and return where it runs."""
         node = import_ray().util.get_node_ip_address()
-        self._child = await Child.start(self._program, self._hear, self._address or node)
+        self._child = await Child.start(self._program, self._on_event, self._address or node)
         self._ending = asyncio.create_task(self._child.wait())
         self._ending.add_done_callback(lambda _: self._news.set())
-        return f"{self._child.place} on {node}"
+        return f"{self._child.host} on {node}"
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
         self._told.append((kind, fields))
         self._news.set()
 
@@ -125,13 +125,13 @@ class RayStarter:
 
     async def start(self, worker: int, tell: Tell) -> StartedProcess:
         """Start one."""
-        place = self._ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(
+        host = self._ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(
             self._group, placement_group_bundle_index=worker
         )
         kind = self._ray.remote(
             num_cpus=self._needs[worker]["CPU"],
             num_gpus=self._needs[worker].get("GPU", 0),
-            scheduling_strategy=place,
+            scheduling_strategy=host,
         )(Host)
         actor = kind.remote(self._programs(worker), self._address)
         return _RayProcess(
@@ -152,7 +152,7 @@ class RayStarter:
 class _RayProcess:
     """A process behind an actor."""
 
-    place = "a Ray actor"
+    host = "a Ray actor"
 
     def __init__(
         self,
@@ -186,9 +186,9 @@ class _RayProcess:
         done, _ = await asyncio.wait([starting], timeout=PLACED_S)
         if not done:
             self._tell("warning", {"message": self._no_room()})
-        place = str(await starting)
+        host = str(await starting)
         self._is_there = True
-        return place
+        return host
 
     def stop(self) -> None:
         if self._is_there:

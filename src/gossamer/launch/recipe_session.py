@@ -15,11 +15,11 @@ from gossamer.cluster.export import Vectors, read_vectors, syncer_folder, worker
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.results import FINAL
 from gossamer.cluster.storage.selection import select_models
-from gossamer.cluster.storage.totals import Book
+from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.programs import Program, RecipeProgram
-from gossamer.launch.resources import Places
+from gossamer.launch.resources import Resources
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.membership.protocol import Role
@@ -59,7 +59,7 @@ class LaunchPlan:
 class RecipeSession(Session):
     """A session whose workers carry out a recipe, which is measured."""
 
-    def __init__(self, plan: LaunchPlan, places: Places, view: ClusterView) -> None:
+    def __init__(self, plan: LaunchPlan, places: Resources, view: ClusterView) -> None:
         self._plan, recipe = plan, plan.recipe
         settings = coordinator_of(
             recipe,
@@ -70,7 +70,9 @@ class RecipeSession(Session):
         )
         super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
-        self._book = Book(recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers)
+        self._totals = RoundTotals(
+            recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers
+        )
         self._measurer = Measurer(plan, view.say)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
@@ -98,35 +100,35 @@ class RecipeSession(Session):
         self._plan.folder.record(kind, {"time_s": self._time_s(), **fields})
 
     def _time_s(self) -> float:
-        return self._book.time_s(time.monotonic())
+        return self._totals.time_s(time.monotonic())
 
-    def _hear_worker(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+    def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         now_s = time.monotonic()
         if worker not in self._workers and kind in ("merged", "stopped", "end"):
-            self._book.told(worker, fields)
+            self._totals.told(worker, fields)
             return
         if kind == "boundary":
-            self._book.boundary(worker, fields, now_s)
+            self._totals.boundary(worker, fields, now_s)
             if (activity := fields.get("activity")) is not None:
                 self._record("activity", {"worker": worker, "round": fields["round"], **activity})
-            self._tell_rounds()
+            self._show_rounds()
             return
         if kind == "end":
             completed = fields["rounds_completed"]
             loss = fields["train_loss"]
             self._finished.add(worker)
-            self._book.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
-            self._tell_rounds()
+            self._totals.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
+            self._show_rounds()
             return
         if kind == "started":
-            self._book.started(worker)
-        super()._hear_worker(worker, kind, fields)
+            self._totals.started(worker)
+        super()._on_worker_event(worker, kind, fields)
 
-    def _tell_rounds(self) -> None:
+    def _show_rounds(self) -> None:
         seats = self._coordinator.membership.seats
         workers = seats[: len(self._workers)]
         taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
-        for event in self._book.complete(taking_part, time.monotonic()):
+        for event in self._totals.complete(taking_part, time.monotonic()):
             self._record("round", event)
             if not self._view.is_live:
                 self._view.say(round_line(event, self._num_rounds))
@@ -152,7 +154,7 @@ class RecipeSession(Session):
 
     def _give_up(self) -> None:
         self._measurer.close()
-        self._record("stopped", self._book.standing(time.monotonic()))
+        self._record("stopped", self._totals.standing(time.monotonic()))
 
     def _final_vectors(self) -> list[Vectors]:
         """Return the results that make up the run's model. Raises `RunFailed` without them."""
@@ -179,7 +181,7 @@ class RecipeSession(Session):
         vectors = self._final_vectors()
         measured = await self._measurer.of(vectors)
         engine = self._measurer.engine
-        book = self._book.summary()
+        book = self._totals.summary()
         rows = torch.stack([v[0] for v in vectors])
         rounds = plan.folder.events("round")
         self._tell_measured({"round": self._num_rounds, "time_s": book["time_s"], **measured})
@@ -306,7 +308,11 @@ def first_round(
     """
     from gossamer.cluster.coordinator.store import check_store_version
     from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-    from gossamer.membership.records import Seat, check_none_left_behind, rounds_to_go_on_from
+    from gossamer.membership.records import (
+        MemberRecord,
+        check_none_left_behind,
+        rounds_to_resume_from,
+    )
 
     check_store_version(folder / STORE)  # `clear` removes it
     for own in (*folder.glob("worker-*"), *folder.glob("syncer-*")):
@@ -314,13 +320,15 @@ def first_round(
     places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
     seats = [
-        Seat(w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out)
+        MemberRecord(
+            w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out
+        )
         for w, o in enumerate(offers)
     ]
     check_none_left_behind(
         seats, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
     )
-    rounds = rounds_to_go_on_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
+    rounds = rounds_to_resume_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
     run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
     if rounds is None or not run_ids:
         return None

@@ -44,7 +44,7 @@ class Needs:
 
 
 @dataclass(frozen=True)
-class Places:
+class Resources:
     """The machines of a run.
 
     Args:
@@ -61,12 +61,14 @@ class Places:
 
 
 @contextmanager
-def places_of(on: On, needs: Needs, cluster: ClusterSettings, folder: Path) -> Iterator[Places]:
+def resources_of(
+    on: On, needs: Needs, cluster: ClusterSettings, folder: Path
+) -> Iterator[Resources]:
     """Yield the machines for a run that keeps its files in `folder`. Raises `ConfigError`."""
     certificates = None if cluster.certificates is None else Path(cluster.certificates)
     if on == "local":
         devices = _shared_out(needs)
-        yield Places(
+        yield Resources(
             cluster.coordinator,
             certificates,
             lambda programs, _: partial(start_here, programs),
@@ -97,7 +99,7 @@ def places_of(on: On, needs: Needs, cluster: ClusterSettings, folder: Path) -> I
                 address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
             ).start
 
-        yield Places(listen, certificates, starter, lambda place: None)
+        yield Resources(listen, certificates, starter, lambda place: None)
 
 
 def _issued(folder: Path, needs: Needs) -> Path:

@@ -12,12 +12,12 @@ from typing import Any
 
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
-from gossamer.cluster.net.certs import place_in_words
+from gossamer.cluster.net.certs import describe_peer
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
-from gossamer.launch.resources import Places
+from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import Supervisor
 from gossamer.membership.views import note_of
 from gossamer.report.cluster_view import ClusterView
@@ -57,7 +57,7 @@ class Session(ABC):
     too_late = "killed, as their step took too long"
 
     def __init__(
-        self, settings: CoordinatorSettings, places: Places, view: ClusterView, *, restarts: int
+        self, settings: CoordinatorSettings, places: Resources, view: ClusterView, *, restarts: int
     ) -> None:
         self._settings, self._where, self._view = settings, places, view
         self._workers = range(settings.workers)
@@ -78,7 +78,7 @@ class Session(ABC):
         """Keep an event."""
 
     @abstractmethod
-    def _tell_rounds(self) -> None:
+    def _show_rounds(self) -> None:
         """Show the rounds that were completed since the last call."""
 
     @abstractmethod
@@ -99,7 +99,7 @@ class Session(ABC):
         """Carry the run out; its summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
         credentials = credentials_of(self._where.certificates, "coordinator")
         self._coordinator = Coordinator(
-            self._settings, credentials=credentials, listener=self._hear_coordinator
+            self._settings, credentials=credentials, listener=self._on_coordinator_event
         )
         try:
             address = reachable(await self._coordinator.start())
@@ -107,7 +107,7 @@ class Session(ABC):
                 self._where.starter(lambda place: self._program(place, address), address),
                 range(self._settings.workers + self._settings.syncers),
                 restarts=self._restarts,
-                tell=self._hear_worker,
+                tell=self._on_worker_event,
             )
             with signals_call(self._stop.set):
                 await self._supervise()
@@ -207,9 +207,9 @@ class Session(ABC):
 
     def _name(self, place: int) -> str:
         """Return the name of a process, for people."""
-        return place_in_words(place, len(self._workers), self._settings.syncers)
+        return describe_peer(place, len(self._workers), self._settings.syncers)
 
-    def _hear_coordinator(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_coordinator_event(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "lost" and self._is_stopped:
             return  # they end because they were told to
         if fields.get("start") == "wait":
@@ -226,9 +226,9 @@ class Session(ABC):
         if (kind in SAID and not is_shown) or (kind == "joined" and fields["start"] == "donor"):
             self._view.say(event_line(kind, fields, name=self._name))
         if kind == "lost":
-            self._tell_rounds()
+            self._show_rounds()
 
-    def _hear_worker(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+    def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._record(kind, {"worker": worker, **fields})
         line = _LINES.get(kind)
         if line is not None and not (kind == "started" and fields["restarts"] == 0):
@@ -238,32 +238,32 @@ class Session(ABC):
 def follow(
     title: str,
     folder: Path,
-    places: AbstractContextManager[Places],
-    session_of: Callable[[Places, ClusterView], Session],
+    places: AbstractContextManager[Resources],
+    session_of: Callable[[Resources, ClusterView], Session],
 ) -> dict[str, Any]:
     """Carry out a run with its files in `folder`, and return its summary.
 
     An error leaves with notes: where the files are, and how to go on.
     """
 
-    def how_to_go_on(words: str) -> str:
+    def resume_advice(words: str) -> str:
         """Return the command that goes on, after `words`; or that there is none."""
         if not any(complete(worker) for worker in folder.glob("worker-*")):
             return f"no checkpoint was saved in {folder}; a new run needs a new folder"
         return f"{words}: {gossamer_command('launch', '--resume', folder)}"
 
-    async def work(there: Places, view: ClusterView) -> dict[str, Any]:
+    async def work(there: Resources, view: ClusterView) -> dict[str, Any]:
         return await session_of(there, view).run()  # made inside the loop that it lives in
 
     try:
         with places as there, ClusterView(title) as view:
             return asyncio.run(work(there, view))
     except Interrupted as error:
-        error.add_note(how_to_go_on("continue with"))
+        error.add_note(resume_advice("continue with"))
         raise
     except ConfigError:
         raise
     except GossamerError as error:
         error.add_note(f"files: {folder}")
-        error.add_note(how_to_go_on("again from the newest checkpoints"))
+        error.add_note(resume_advice("again from the newest checkpoints"))
         raise

@@ -29,7 +29,7 @@ class StartedProcess(Protocol):
     """One worker process."""
 
     @property
-    def place(self) -> str:
+    def host(self) -> str:
         """Return where it runs, for people."""
 
     async def wait(self) -> int:
@@ -149,7 +149,7 @@ class Supervisor:
             life.state = "alive"
             if self._stopping.is_set() or life.is_released:  # asked to end meanwhile
                 process.stop()
-            self._tell(worker, "started", {"place": process.place, "restarts": life.restarts})
+            self._tell(worker, "started", {"place": process.host, "restarts": life.restarts})
             try:
                 code = await process.wait()
             finally:
@@ -209,7 +209,7 @@ class Child:
         offset: int,
     ) -> None:
         self._child, self._program, self._tell, self._offset = child, program, tell, offset
-        self.place = f"process {child.pid}"
+        self.host = f"process {child.pid}"
 
     @classmethod
     async def start(

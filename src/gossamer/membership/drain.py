@@ -13,7 +13,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of
 
 
-def dismiss(membership: Membership, worker: int | None) -> int:
+def drain(membership: Membership, worker: int | None) -> int:
     """Plan the end of a worker, or of all processes where it is None.
 
     Returns the first round without any of them, the same when it is asked again. With syncers
@@ -39,7 +39,7 @@ def dismiss(membership: Membership, worker: int | None) -> int:
             # Beside syncers rounds are each worker's own.
             own = seat.round_started + 1 if membership.plan.num_syncers else first
             if own < membership.plan.num_rounds:  # or it would miss the final average
-                log.dismiss(seat.worker, own)
+                log.drain(seat.worker, own)
     everybody = range(len(membership.seats))
     membership.leaving |= set(everybody) if worker is None else {worker}
     membership.revision += 1
@@ -47,7 +47,7 @@ def dismiss(membership: Membership, worker: int | None) -> int:
     return min(max(planned, default=first), membership.plan.num_rounds)
 
 
-def is_dismissed(view: View, worker: int, round_index: int) -> bool:
+def is_drained(view: View, worker: int, round_index: int) -> bool:
     """Return whether a dismissed worker ends at the boundary before this round."""
     planned = view.log.member_log.of_round(round_index).workers
     return worker in view.leaving and worker not in planned

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from gossamer.errors import WorkerFaulty
 from gossamer.membership.protocol import View
-from gossamer.membership.records import Seat
-from gossamer.membership.spec import Plan
+from gossamer.membership.records import MemberRecord
+from gossamer.membership.spec import RunSpec
 
 Link = tuple[int, int]  # lower index first
 FAULTY = "faulty"  # cause of a loss: its links work, and its peers cannot use its messages
@@ -32,7 +32,7 @@ class Misfit(NamedTuple):
     reason: str
 
 
-def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
+def to_leave_out(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
     """Return the worker that has to leave; None while the round can be completed."""
     return (
         _blamed(seats)
@@ -43,7 +43,10 @@ def to_leave_out(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | No
 
 
 def note_waits(
-    seats: Sequence[Seat], seat: Seat, in_vain_s: Sequence[tuple[int, float]], now_s: float
+    seats: Sequence[MemberRecord],
+    seat: MemberRecord,
+    in_vain_s: Sequence[tuple[int, float]],
+    now_s: float,
 ) -> None:
     """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
     before, seat.in_vain_s = seat.in_vain_s, {}
@@ -67,12 +70,12 @@ def check_sound(view: View, worker: int) -> None:
         raise WorkerFaulty(f"worker {worker} was given up twice: {own[1].reason}", (worker,))
 
 
-def is_missed(seats: Iterable[Seat], worker: int) -> bool:
+def is_missed(seats: Iterable[MemberRecord], worker: int) -> bool:
     """Return whether an average is repeated because this worker cannot be reached."""
     return any(s.phase == "running" and s.repeats and worker in s.unreached for s in seats)
 
 
-def is_irreplaceable(seats: Iterable[Seat], seat: Seat) -> bool:
+def is_irreplaceable(seats: Iterable[MemberRecord], seat: MemberRecord) -> bool:
     """Return whether a running worker is the only one with a state of the run."""
     if seat.phase != "running" or seat.role != "worker":
         return False
@@ -82,7 +85,7 @@ def is_irreplaceable(seats: Iterable[Seat], seat: Seat) -> bool:
     )
 
 
-def cut_from(seats: Sequence[Seat], joiner: Seat) -> list[int]:
+def cut_from(seats: Sequence[MemberRecord], joiner: MemberRecord) -> list[int]:
     """Return the running workers that a joiner cannot reach, if it was left out for that before.
 
     If it joined before the links are back, it would stop the others again.
@@ -93,7 +96,7 @@ def cut_from(seats: Sequence[Seat], joiner: Seat) -> list[int]:
     return [end for end in ends if seats[end].phase == "running"]
 
 
-def _broken_links(seats: Iterable[Seat]) -> dict[Link, float]:
+def _broken_links(seats: Iterable[MemberRecord]) -> dict[Link, float]:
     """Return the links that one end has reported as broken, with the time of the first report."""
     links: dict[Link, float] = {}
     for seat in seats:
@@ -108,7 +111,7 @@ def _ends(links: Iterable[Link], worker: int) -> list[int]:
     return sorted(a + b - worker for a, b in links if worker in (a, b))
 
 
-def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit | None:
+def _cut_off(seats: Sequence[MemberRecord], now_s: float, patience_s: float) -> Misfit | None:
     """Return the worker with the most broken links, then the one with the highest index.
 
     Counted are links between workers that repeat an average of the same round.
@@ -125,7 +128,9 @@ def _cut_off(seats: Sequence[Seat], now_s: float, patience_s: float) -> Misfit |
     return _of_links(seats, worst, _ends(links, worst))
 
 
-def of_overdue(seats: Sequence[Seat], seat: Seat, reason: str, now_s: float, plan: Plan) -> Misfit:
+def of_overdue(
+    seats: Sequence[MemberRecord], seat: MemberRecord, reason: str, now_s: float, plan: RunSpec
+) -> Misfit:
     """Return why an overdue process leaves: a broken link, unless it hangs in its own work.
 
     The other ends of such links get a new lease, as the same links may have held them up.
@@ -139,7 +144,7 @@ def of_overdue(seats: Sequence[Seat], seat: Seat, reason: str, now_s: float, pla
     return _of_links(seats, seat.worker, ends)
 
 
-def _of_links(seats: Sequence[Seat], worst: int, ends: list[int]) -> Misfit:
+def _of_links(seats: Sequence[MemberRecord], worst: int, ends: list[int]) -> Misfit:
     """Return the loss of a worker whose links to `ends` are broken."""
     peers = " and ".join(f"worker {p} ({seats[p].address})" for p in ends[:8])
     peers += " and others" if len(ends) > 8 else ""
@@ -151,7 +156,7 @@ def _of_links(seats: Sequence[Seat], worst: int, ends: list[int]) -> Misfit:
     )
 
 
-def _blamed(seats: Sequence[Seat]) -> Misfit | None:
+def _blamed(seats: Sequence[MemberRecord]) -> Misfit | None:
     """Return the worker with the highest index among those that half of all blame, or more."""
     running = {seat.worker: seat.blame for seat in seats if seat.phase == "running"}
     # A blame no longer counts when one of its workers has left: that one may have been the cause.
@@ -163,7 +168,7 @@ def _blamed(seats: Sequence[Seat]) -> Misfit | None:
     return None
 
 
-def _all_repeat(seats: Sequence[Seat]) -> bool:
+def _all_repeat(seats: Sequence[MemberRecord]) -> bool:
     """Return whether all workers are in a repeated average of one round, on working links.
 
     They need not all wait at this moment: the arithmetic on a large model takes time as well.
@@ -178,7 +183,7 @@ def _all_repeat(seats: Sequence[Seat]) -> bool:
     )
 
 
-def _unheard(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
+def _unheard(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
     """Return the worker that the others have waited for longest, if one did for too long.
 
     A broken link looks the same until it is reported, so the transports get the time to find one.
@@ -205,7 +210,7 @@ def _unheard(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
     return Misfit(worst, FAULTY, reason)
 
 
-def _last_of_idle(seats: Sequence[Seat], now_s: float, plan: Plan) -> Misfit | None:
+def _last_of_idle(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
     """Return the worker that is furthest behind, if all wait for each other."""
     present = [seat for seat in seats if seat.phase in ("running", "joining")]
     stuck = [seat for seat in present if seat.phase == "running" and seat.waiting_for_peer]

@@ -67,7 +67,7 @@ class MemberLog:
         epoch = (planned.epoch << EPOCH_BITS) + len(planned.workers) - len(workers)
         return Members(epoch, workers)
 
-    def give_up(self, worker: int) -> None:
+    def evict(self, worker: int) -> None:
         """Note that a worker is gone. It stays in the plan of later rounds until `remove`."""
         self._gone.add(worker)
 
@@ -80,10 +80,10 @@ class MemberLog:
 
     def remove(self, worker: int) -> None:
         """Note that a worker is gone, and plan the rounds without it that nobody has started."""
-        self.give_up(worker)
+        self.evict(worker)
         self._change(lambda workers: [w for w in workers if w != worker], self.next_change)
 
-    def dismiss(self, worker: int, round_index: int) -> None:
+    def drain(self, worker: int, round_index: int) -> None:
         """Plan rounds from this one on without a worker, which takes part until then."""
         self._change(lambda workers: [w for w in workers if w != worker], round_index)
 

@@ -7,14 +7,14 @@ from typing import Any
 
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import LEAD_ROUNDS, Loss, View
-from gossamer.membership.records import Seat, Suspicion, places_of
-from gossamer.membership.spec import EventRefused, Plan
+from gossamer.membership.records import MemberRecord, Suspicion, new_records
+from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 
 
-def begun(plan: Plan, run_id: str, *, now_s: float) -> Membership:
+def begun(plan: RunSpec, run_id: str, *, now_s: float) -> Membership:
     """Return the membership of a run that begins now with all its processes."""
     membership = Membership(plan, run_id, now_s=now_s)
     membership.phase = "running"
@@ -52,7 +52,9 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     }
 
 
-def load(plan: Plan, saved: dict[str, Any], *, now_s: float, settled: bool = False) -> Membership:
+def load(
+    plan: RunSpec, saved: dict[str, Any], *, now_s: float, settled: bool = False
+) -> Membership:
     """Return the membership that `dump` gave.
 
     Args:
@@ -64,7 +66,7 @@ def load(plan: Plan, saved: dict[str, Any], *, now_s: float, settled: bool = Fal
     membership.phase, membership.revision = saved["phase"], saved["revision"] + 1
     membership.generation = saved["generation"]
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
-    membership.seats = [Seat.load(seat, now_s) for seat in saved["seats"]]
+    membership.seats = [MemberRecord.load(seat, now_s) for seat in saved["seats"]]
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
     # Processes may have ended in order meanwhile; new ones are there to go on.
     (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
@@ -78,7 +80,9 @@ def load(plan: Plan, saved: dict[str, Any], *, now_s: float, settled: bool = Fal
     return membership
 
 
-def rebuild(plan: Plan, view: View, *, came: Iterable[Seat] = (), now_s: float) -> Membership:
+def rebuild(
+    plan: RunSpec, view: View, *, came: Iterable[MemberRecord] = (), now_s: float
+) -> Membership:
     """Return the membership as a worker's view shows it, as the stored one is lost.
 
     Processes that waited are given up and join again, since the view does not say which checkpoints
@@ -88,10 +92,10 @@ def rebuild(plan: Plan, view: View, *, came: Iterable[Seat] = (), now_s: float) 
         came: places that processes have taken since. These join again too, and the processes that
             the view shows in their places are given up.
     """
-    _check_places(view, plan.num_places)
+    _check_places(view, plan.num_peers)
     came = [seat for seat in came if seat.alive]
     known = [peer.worker for peer in view.peers] + [loss.worker for loss in view.losses]
-    seats = places_of(plan, 1 + max([*known, *(seat.worker for seat in came)], default=0))
+    seats = new_records(plan, 1 + max([*known, *(seat.worker for seat in came)], default=0))
     for loss in view.losses:
         seats[loss.worker].cause, seats[loss.worker].reason = loss.cause, loss.reason
     for peer in view.peers:
@@ -120,7 +124,7 @@ def rebuild(plan: Plan, view: View, *, came: Iterable[Seat] = (), now_s: float) 
     }
     membership = load(plan, saved, now_s=now_s)
     for newcomer in came:
-        membership.log.give_up(newcomer.worker)
+        membership.log.evict(newcomer.worker)
     return membership
 
 

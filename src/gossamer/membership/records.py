@@ -28,7 +28,7 @@ from gossamer.membership.protocol import (
     Phase,
     Role,
 )
-from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Plan
+from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, RunSpec
 
 ALIVE = ("waiting", "joining", "running")
 SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
@@ -45,7 +45,7 @@ class Suspicion:
 
 
 @dataclass
-class Seat:
+class MemberRecord:
     """The record of one place in the run. The fields in `DURABLE` are stored."""
 
     worker: int
@@ -108,7 +108,7 @@ class Seat:
             self.busy, self.busy_since_s = busy, now_s
             self.busy_until_s = min(until_s, self.last_progress_s + LONGEST_BUSY_S)
 
-    def due_s(self, plan: Plan) -> float:
+    def due_s(self, plan: RunSpec) -> float:
         """Return when the lease runs out, unless the process waits for others."""
         lease_s = plan.deadline_s
         if self.starting and not self.waiting_for_peer:
@@ -135,7 +135,7 @@ class Seat:
         return {**values, "checkpoint_rounds": list(self.checkpoint_rounds), "entry": entry}
 
     @classmethod
-    def load(cls, saved: dict[str, Any], now_s: float) -> Seat:
+    def load(cls, saved: dict[str, Any], now_s: float) -> MemberRecord:
         """Return the stored record; if its process lived, it has a full lease and must report."""
         entry = saved["entry"]
         values = {
@@ -170,7 +170,7 @@ DURABLE = (
 )
 
 
-def check_vacant(seat: Seat, now_s: float, plan: Plan) -> None:
+def check_vacant(seat: MemberRecord, now_s: float, plan: RunSpec) -> None:
     """Raise `EventRefused` if the process that has a place may be alive, and another one wants it.
 
     If it has no connection it is dialled at once, and the answer decides.
@@ -190,7 +190,7 @@ def check_vacant(seat: Seat, now_s: float, plan: Plan) -> None:
     )
 
 
-def overdue(seat: Seat, now_s: float, plan: Plan, newest_started: int) -> str | None:
+def overdue(seat: MemberRecord, now_s: float, plan: RunSpec, newest_started: int) -> str | None:
     """Return why a worker's lease has run out; None if it has not.
 
     Args:
@@ -216,7 +216,7 @@ def overdue(seat: Seat, now_s: float, plan: Plan, newest_started: int) -> str | 
     return _why_overdue(seat, plan) if now_s > due_s else None
 
 
-def _why_overdue(seat: Seat, plan: Plan) -> str:
+def _why_overdue(seat: MemberRecord, plan: RunSpec) -> str:
     """Return what a worker has not done in time, and how to allow it more."""
     if seat.busy is not None and seat.busy.at_most_s is None:
         patience_s = max(plan.deadline_s, OWN_WORK_PATIENCE_S)
@@ -244,7 +244,7 @@ def _why_overdue(seat: Seat, plan: Plan) -> str:
     )
 
 
-def next_expiry(seats: Iterable[Seat], now_s: float, plan: Plan) -> float | None:
+def next_expiry(seats: Iterable[MemberRecord], now_s: float, plan: RunSpec) -> float | None:
     """Return the next time at which a lease may run out; None if none can."""
     times: list[float] = []
     for seat in seats:
@@ -259,9 +259,9 @@ def next_expiry(seats: Iterable[Seat], now_s: float, plan: Plan) -> float | None
 
 
 def choose_donor(
-    seats: Iterable[Seat],
-    joiner: Seat,
-    plan: Plan,
+    seats: Iterable[MemberRecord],
+    joiner: MemberRecord,
+    plan: RunSpec,
     newest_started: int,
     *,
     lead: int = LEAD_ROUNDS,
@@ -287,7 +287,7 @@ def choose_donor(
         if seat.phase == "joining" and seat.entry is not None and seat.entry.donor is not None:
             load[seat.entry.donor] += 1
 
-    def first_round(donor: Seat) -> int:
+    def first_round(donor: MemberRecord) -> int:
         if plan.num_syncers:
             return donor.round_started + (lead if joiner.attempts else 1)
         return newest_started + lead
@@ -337,8 +337,8 @@ class Offer(NamedTuple):
         return cls(labels[numbers[-1]]["run_id"], newest, numbers, left_out)
 
 
-def rounds_to_go_on_from(
-    workers: Iterable[Seat], *, num_rounds: int, in_step: bool
+def rounds_to_resume_from(
+    workers: Iterable[MemberRecord], *, num_rounds: int, in_step: bool
 ) -> dict[int, int] | None:
     """Return the round of each worker's checkpoint to go on from; None if there are none.
 
@@ -364,7 +364,11 @@ def rounds_to_go_on_from(
 
 
 def check_none_left_behind(
-    seats: Sequence[Seat], workers: int, num_rounds: int, holder: Callable[[int], str], away: str
+    seats: Sequence[MemberRecord],
+    workers: int,
+    num_rounds: int,
+    holder: Callable[[int], str],
+    away: str,
 ) -> None:
     """Raise `ConfigError` if the first `workers` seats lack the state that the run goes on from.
 
@@ -372,7 +376,7 @@ def check_none_left_behind(
         holder: names the place where a worker's state is.
         away: tells how to do without that state.
     """
-    rounds = rounds_to_go_on_from(seats, num_rounds=num_rounds, in_step=True)
+    rounds = rounds_to_resume_from(seats, num_rounds=num_rounds, in_step=True)
     if rounds and (first := min(rounds)) >= workers:
         raise ConfigError(
             f"the run has reached round {rounds[first]} {holder(first)}, which {workers} workers "
@@ -381,12 +385,12 @@ def check_none_left_behind(
         )
 
 
-def is_superseded(seats: Sequence[Seat], seat: Seat, num_rounds: int) -> bool:
+def is_superseded(seats: Sequence[MemberRecord], seat: MemberRecord, num_rounds: int) -> bool:
     """Return whether others have finished, after repeating the last average without a worker."""
     return any(s.phase == "finished" and (num_rounds, seat.worker) in s.left_out for s in seats)
 
 
-def check_result(seats: Sequence[Seat], request: LeaveRequest, plan: Plan) -> None:
+def check_result(seats: Sequence[MemberRecord], request: LeaveRequest, plan: RunSpec) -> None:
     """Raise `EventRefused` if the others have finished without a worker that says it has finished.
 
     The refusal is temporary while they run, as they may yet repeat the last average, or be lost.
@@ -421,18 +425,20 @@ def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int
 LEFT_IN_ORDER = ("drained", "stopped")  # causes after which a worker does not come back by itself
 
 
-def places_of(plan: Plan, total: int = 0) -> list[Seat]:
+def new_records(plan: RunSpec, total: int = 0) -> list[MemberRecord]:
     """Return the empty places that a run begins with, or more where `total` is larger."""
-    return [Seat(index, plan.role_of(index)) for index in range(max(plan.num_planned, total))]
+    return [
+        MemberRecord(index, plan.role_of(index)) for index in range(max(plan.num_planned, total))
+    ]
 
 
-def workers_of(seats: Iterable[Seat]) -> list[Seat]:
+def workers_of(seats: Iterable[MemberRecord]) -> list[MemberRecord]:
     """Return the workers' places, in order."""
     return [seat for seat in seats if seat.role == "worker"]
 
 
-def free_place(
-    seats: Sequence[Seat], role: Role, plan: Plan, *, held: Container[int] = ()
+def free_peer_id(
+    seats: Sequence[MemberRecord], role: Role, plan: RunSpec, *, held: Container[int] = ()
 ) -> int | None:
     """Return the first place for a process that names none; None where all are taken.
 
@@ -445,11 +451,11 @@ def free_place(
         free = [seat for seat in free if not seat.incarnation or seat.cause in LEFT_IN_ORDER]
     if free:
         return min(free, key=lambda seat: (seat.phase == "finished", seat.worker)).worker
-    more = range(len(seats), plan.num_places if can_grow else len(seats))
+    more = range(len(seats), plan.num_peers if can_grow else len(seats))
     return next((index for index in more if index not in held), None)
 
 
-def find_place(seats: list[Seat], request: JoinRequest, plan: Plan) -> Seat:
+def find_peer_id(seats: list[MemberRecord], request: JoinRequest, plan: RunSpec) -> MemberRecord:
     """Return the place for a process, taken or not; a new one is added to `seats`.
 
     Raises `EventRefused` where there is none.
@@ -457,13 +463,13 @@ def find_place(seats: list[Seat], request: JoinRequest, plan: Plan) -> Seat:
     index, role = request.worker, request.role
     if index is None:
         same = [s.worker for s in seats if s.alive and s.nonce == request.nonce]
-        index = same[0] if same else free_place(seats, role, plan)
+        index = same[0] if same else free_peer_id(seats, role, plan)
         if index is None:
             mine = sum(seat.role == role for seat in seats)
             raise EventRefused(
                 "full", f"all {mine} places for a {role} are taken", permanent=not mine
             )
-    if index >= plan.num_places or plan.role_of(index) != role:
+    if index >= plan.num_peers or plan.role_of(index) != role:
         more = "its method takes no more while it runs"
         if plan.takes_newcomers:
             more = f"those that join it while it runs begin with {plan.num_planned}"
@@ -473,5 +479,5 @@ def find_place(seats: list[Seat], request: JoinRequest, plan: Plan) -> Seat:
             f"0) and {plan.num_syncers} syncers after them; {more}",
             permanent=True,
         )
-    seats += [Seat(new, plan.role_of(new)) for new in range(len(seats), index + 1)]
+    seats += [MemberRecord(new, plan.role_of(new)) for new in range(len(seats), index + 1)]
     return seats[index]

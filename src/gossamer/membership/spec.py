@@ -14,7 +14,7 @@ NEWCOMERS_MAX = 1000  # places beyond those that a run was planned with
 
 
 @dataclass(frozen=True)
-class Plan:
+class RunSpec:
     """The plan of a run: its size and its time limits.
 
     Workers have the indices 0 .. num_workers - 1, syncers the next ones, and workers that were not
@@ -62,7 +62,7 @@ class Plan:
         return 3.5 * self.keepalive_s + 2 * self.report_every_s
 
     @property
-    def num_places(self) -> int:
+    def num_peers(self) -> int:
         """Return the largest possible number of places."""
         return self.num_planned + (NEWCOMERS_MAX if self.takes_newcomers else 0)
 

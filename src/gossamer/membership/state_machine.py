@@ -57,19 +57,19 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.records import (
     SPOILT,
-    Seat,
+    MemberRecord,
     Suspicion,
     check_result,
     check_vacant,
     choose_donor,
-    find_place,
+    find_peer_id,
     is_superseded,
+    new_records,
     overdue,
-    places_of,
-    rounds_to_go_on_from,
+    rounds_to_resume_from,
     workers_of,
 )
-from gossamer.membership.spec import EventRefused, Ping, Plan
+from gossamer.membership.spec import EventRefused, Ping, RunSpec
 
 KEPT_LOSSES = 32
 RETURN_S = 15.0  # within which workers that train find a coordinator that has lost its store
@@ -85,14 +85,14 @@ class Membership:
     """
 
     def __init__(
-        self, plan: Plan, run_id: str, *, history: bool = False, base: int = 0, now_s: float
+        self, plan: RunSpec, run_id: str, *, history: bool = False, base: int = 0, now_s: float
     ) -> None:
         self.plan, self.run_id, self.history, self.base = plan, run_id, history, base
         self.generation = 0  # see `Entry`
         self.phase: RunPhase = "gathering"
         self.revision = 0
         self.log = MemberLog((), lead=LEAD_ROUNDS)
-        self.seats = places_of(plan)
+        self.seats = new_records(plan)
         self.losses: list[Loss] = []
         self.leaving: set[int] = set()  # told to end in order (`dismissal`)
         self.were_leaving: set[int] = set()  # before a restart; holds if one of them is still there
@@ -119,7 +119,7 @@ class Membership:
         return len(self.leaving) == len(self.seats)
 
     @property
-    def awaited(self) -> list[Seat]:
+    def awaited(self) -> list[MemberRecord]:
         """Return the planned processes that the run begins with.
 
         Workers that were drained while others went on are not among them.
@@ -148,7 +148,7 @@ class Membership:
 
     # ------------------------------------------------------------------------------------ events
 
-    def join(self, request: JoinRequest, now_s: float) -> Seat:
+    def join(self, request: JoinRequest, now_s: float) -> MemberRecord:
         """Let a process join, and return its seat. Raises `EventRefused`."""
         if request.run_id is not None and request.run_id != self.run_id:
             raise EventRefused(
@@ -169,7 +169,7 @@ class Membership:
         seat = self._seat_for(request, now_s)
         if seat.alive and seat.nonce == request.nonce:
             return seat
-        fresh = Seat(seat.worker, seat.role, cause=seat.cause, reason=seat.reason)
+        fresh = MemberRecord(seat.worker, seat.role, cause=seat.cause, reason=seat.reason)
         fresh.address, fresh.nonce = request.address, request.nonce
         fresh.incarnation, fresh.phase = max(seat.incarnation, self.base) + 1, "waiting"
         fresh.attempts, fresh.last_progress_s = seat.attempts, now_s
@@ -332,10 +332,10 @@ class Membership:
 
     # -------------------------------------------------------------------------------------- parts
 
-    def _seat_for(self, request: JoinRequest, now_s: float) -> Seat:
+    def _seat_for(self, request: JoinRequest, now_s: float) -> MemberRecord:
         """Return the place for a process; a former process there that is silent is given up."""
         stops = self.is_stopping
-        seat = find_place(self.seats, request, self.plan)
+        seat = find_peer_id(self.seats, request, self.plan)
         if stops:
             self.leaving |= set(range(len(self.seats)))
         if seat.alive and seat.nonce != request.nonce:
@@ -344,7 +344,7 @@ class Membership:
             self._lose(seat, "replaced", reason, now_s)
         return seat
 
-    def living(self, request: FromProcess) -> Seat:
+    def living(self, request: FromProcess) -> MemberRecord:
         """Return the seat of a process. Raises `EventRefused` if it was given up."""
         worker = request.worker
         if request.run_id != self.run_id:
@@ -363,7 +363,7 @@ class Membership:
             self.revision += 1
         return seat
 
-    def _heard(self, seat: Seat, now_s: float) -> None:
+    def _heard(self, seat: MemberRecord, now_s: float) -> None:
         """Note a sign of life. All leases begin anew if there was none from any worker for long."""
         if now_s - self._last_heard_s > self.plan.deadline_s / 2:
             for other in self.seats:
@@ -403,7 +403,7 @@ class Membership:
                     about = busy.model_dump(mode="json", exclude={"number"})
                     self._events.append(("busy", {"worker": seat.worker, **about}))
 
-    def _pace_of(self, seat: Seat) -> int:
+    def _pace_of(self, seat: MemberRecord) -> int:
         """Return the newest round that has begun; for a joiner, that its donor has begun."""
         entry = seat.entry if seat.phase == "joining" else None
         if entry is None or entry.donor is None:
@@ -415,13 +415,13 @@ class Membership:
         workers = workers_of(self.seats)
         return any(s.phase == "running" and s.worker not in self.leaving for s in workers)
 
-    def _early_joiners(self) -> list[Seat]:
+    def _early_joiners(self) -> list[MemberRecord]:
         """Return the joiners whose first round has not begun: nobody waits for them yet."""
         joiners = [seat for seat in self.seats if seat.phase == "joining"]
         return [s for s in joiners if s.entry is not None and self._pace_of(s) < s.entry.round]
 
     def _completed(
-        self, seat: Seat, round_started: int, rounds_completed: int, now_s: float
+        self, seat: MemberRecord, round_started: int, rounds_completed: int, now_s: float
     ) -> None:
         """Note how far a worker is."""
         if round_started >= self.plan.num_rounds or rounds_completed > self.plan.num_rounds:
@@ -451,7 +451,7 @@ class Membership:
             self.revision += 1
 
     def enter(
-        self, seat: Seat, start: Start, round_index: int = 0, donor: int | None = None
+        self, seat: MemberRecord, start: Start, round_index: int = 0, donor: int | None = None
     ) -> None:
         """Set how a worker gets its state."""
         seat.attempts += start == "donor"
@@ -467,18 +467,18 @@ class Membership:
         self._events.append(("entry", seat.entry.model_dump(mode="json")))
         self.revision += 1
 
-    def _spoil(self, seat: Seat, failure: str) -> None:
+    def _spoil(self, seat: MemberRecord, failure: str) -> None:
         """Note that a process has finished with a result that is not to be trusted."""
         seat.cause, seat.reason = SPOILT, failure
         self._events.append((SPOILT, {"worker": seat.worker, "message": failure}))
 
-    def _send_back(self, seat: Seat) -> None:
+    def _send_back(self, seat: MemberRecord) -> None:
         """Let a joiner wait for another donor."""
-        self.log.give_up(seat.worker)
+        self.log.evict(seat.worker)
         seat.phase = "waiting"
         self.enter(seat, "wait")
 
-    def _lose(self, seat: Seat, cause: str, reason: str, now_s: float) -> None:
+    def _lose(self, seat: MemberRecord, cause: str, reason: str, now_s: float) -> None:
         """Take a worker out of the run, and find other donors for its joiners.
 
         The leases of those that wait for peers begin anew, as they could make no progress.
@@ -497,7 +497,7 @@ class Membership:
         if cause == "drained":
             self.log.end(seat.worker)
         else:
-            self.log.give_up(seat.worker)
+            self.log.evict(seat.worker)
         loss = Loss(
             worker=seat.worker,
             incarnation=seat.incarnation,
@@ -579,7 +579,7 @@ class Membership:
                 seat.phase = "finished"
                 self.enter(seat, "over")
 
-    def _gathered(self, now_s: float) -> list[Seat]:
+    def _gathered(self, now_s: float) -> list[MemberRecord]:
         """Return the processes that can begin; an empty list while there are too few."""
         plan = self.plan
         ready = [seat for seat in self.seats if seat.phase == "waiting" and seat.attached]
@@ -604,7 +604,7 @@ class Membership:
         workers = [seat for seat in ready if seat.role == "worker"]
         if not workers:
             return
-        rounds = rounds_to_go_on_from(
+        rounds = rounds_to_resume_from(
             workers, num_rounds=self.plan.num_rounds, in_step=not self.plan.num_syncers
         )
         if rounds is None and self.history:

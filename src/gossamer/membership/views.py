@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from gossamer.membership.eviction import cut_from
 from gossamer.membership.protocol import Event, LogState, Status, View, WorkerStatus
-from gossamer.membership.records import Seat, rounds_to_go_on_from
-from gossamer.membership.spec import Plan
+from gossamer.membership.records import MemberRecord, rounds_to_resume_from
+from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 
 SHOWN_AFTER_S = 3.0  # while processes start one after the other, notes change by themselves
@@ -89,7 +89,7 @@ def note_of(membership: Membership) -> str:
     return ""
 
 
-def _who_is_missing(membership: Membership, ready: list[Seat]) -> str:
+def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     """Return how many are here to begin, for whom they wait, and how to go on without those."""
     plan = membership.plan
     absent = [seat for seat in membership.awaited if seat not in ready]
@@ -98,7 +98,9 @@ def _who_is_missing(membership: Membership, ready: list[Seat]) -> str:
     if not ready and membership.log.newest_started >= plan.num_rounds - 1:
         return f"{note}; if they have finished the last round, the run is over"
     workers = [seat for seat in ready if seat.role == "worker"]
-    rounds = rounds_to_go_on_from(workers, num_rounds=plan.num_rounds, in_step=not plan.num_syncers)
+    rounds = rounds_to_resume_from(
+        workers, num_rounds=plan.num_rounds, in_step=not plan.num_syncers
+    )
     if rounds is None or plan.min_workers is not None or any(s.role == "syncer" for s in absent):
         return note
     return (
@@ -111,7 +113,7 @@ def _until(round_index: int) -> str:
     return f" (up to round {round_index})" if round_index >= 0 else ""
 
 
-def _names(places: list[int], plan: Plan) -> str:
+def _names(places: list[int], plan: RunSpec) -> str:
     groups = []
     for role, first in (("worker", 0), ("syncer", plan.num_workers)):
         indices = [str(place - first) for place in places if plan.role_of(place) == role]
@@ -172,7 +174,9 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
     )
 
 
-def _waits_for(seat: Seat, seats: Sequence[Seat], members: Iterable[int]) -> tuple[int, ...]:
+def _waits_for(
+    seat: MemberRecord, seats: Sequence[MemberRecord], members: Iterable[int]
+) -> tuple[int, ...]:
     """Return the workers that one waits for: unreachable ones, or else those behind it."""
     if seat.phase != "running" or not seat.waiting_for_peer:
         return ()
@@ -185,7 +189,7 @@ def _waits_for(seat: Seat, seats: Sequence[Seat], members: Iterable[int]) -> tup
 
 
 def _worker_status(
-    seat: Seat,
+    seat: MemberRecord,
     joiners: tuple[int, ...],
     waits_for: tuple[int, ...],
     num_rounds: int,

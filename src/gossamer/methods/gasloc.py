@@ -60,7 +60,7 @@ from torch import Tensor
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbours, swap
 from gossamer.comm.news import News, RoundTime, steps_by_speed
-from gossamer.comm.shown import Shown
+from gossamer.comm.shown import PeerView
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
@@ -210,7 +210,7 @@ class GASLoC(Method):
         So an edge's time tells of the links alone. Workers with slow links rest in most rounds;
         see `RoundTime.rounds_to_rest`.
         """
-        view = await ctx.compute(Shown, ctx, "mix", values)
+        view = await ctx.compute(PeerView, ctx, "mix", values)
         received: dict[int, Tensor] = {}
         async with ctx.task_group() as tasks:
             edges = {
@@ -230,7 +230,7 @@ class GASLoC(Method):
             news.note(ctx.worker, mine._replace(next_mix=round_.index + 1 + pause))
 
     async def _meet(
-        self, ctx: Context, round_: Round, news: News, view: Shown, peer: int
+        self, ctx: Context, round_: Round, news: News, view: PeerView, peer: int
     ) -> Tensor | None:
         """Return a peer's vector; None where one of us rests in this round, or the edge failed."""
         if not await news.swap(ctx, round_, "news", peer):

@@ -12,7 +12,7 @@ from gossamer.methods.base import training_of
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.runtime_support import refuse_simulated
 from gossamer.sim.faults.schedule import FaultPlan
-from gossamer.sim.run_state import count_places
+from gossamer.sim.run_state import count_peers
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task
 
@@ -57,7 +57,7 @@ def prepare(recipe: Recipe) -> Prepared:
         layout = ParameterLayout.of(task.build())
     recipe.method.validate_for(layout, workers)
     recipe.measure.validate_for(task)
-    places = count_places(recipe.method, workers, recipe.faults)
+    places = count_peers(recipe.method, workers, recipe.faults)
     recipe.network.validate_for(places)
     recipe.timing.validate_for(workers)
     reason = recipe.method.needs_numerics()

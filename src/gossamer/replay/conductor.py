@@ -63,7 +63,7 @@ class Replay:
         self._until, self._kept, self._store = until, Kept(parts), MessageStore()
         self._waiting: dict[int, deque[TapedPart]] = {}
         for part in parts:
-            self._waiting.setdefault(part.place, deque()).append(part)
+            self._waiting.setdefault(part.peer_id, deque()).append(part)
         self._jobs: dict[tuple[int, int], Job] = {}
         self._players: dict[int, Player] = {}  # the present part of each process
         self._outcomes: dict[int, ReplayedWorker] = {}
@@ -91,9 +91,9 @@ class Replay:
 
     async def _run(self) -> None:
         while True:
-            for place, parts in self._waiting.items():
-                if place not in self._players and parts:
-                    self._players[place] = self._next_player(parts)
+            for peer_id, parts in self._waiting.items():
+                if peer_id not in self._players and parts:
+                    self._players[peer_id] = self._next_player(parts)
             if all(player.has_reached for player in self._players.values() if player.is_worker):
                 break  # those who are there already go on, as others may need what they send
             ready = [player for player in self._players.values() if player.is_ready()]
@@ -103,7 +103,7 @@ class Replay:
             if player.is_over:
                 await self._end(player)
             else:
-                await player.go_on()
+                await player.advance()
                 await asyncio.sleep(1e-9)  # all that it has woken has run
         for player in list(self._players.values()):
             await self._end(player)
@@ -131,7 +131,7 @@ class Replay:
 
     def _note_passed(self, player: Player, completed: int, is_equal: bool) -> None:
         if player.is_worker and not is_equal:
-            self._differs_at.setdefault(player.place, completed)
+            self._differs_at.setdefault(player.peer_id, completed)
         self._tell(min(p.completed for p in self._players.values() if p.is_worker))
 
     async def _end(self, player: Player) -> None:
@@ -142,17 +142,17 @@ class Replay:
             if player.part.end not in (kind_of(error), None):  # None: killed right after it
                 raise
         player.reader.close()
-        place = player.place
-        del self._players[place]
-        if not self._waiting[place]:
-            self._store.forget(place)
+        peer_id = player.peer_id
+        del self._players[peer_id]
+        if not self._waiting[peer_id]:
+            self._store.forget(peer_id)
         if player.is_worker and not self._begins_later(player.part):
-            self._outcomes[place] = ReplayedWorker(
-                worker=place,
+            self._outcomes[peer_id] = ReplayedWorker(
+                worker=peer_id,
                 completed=player.completed,
                 vectors=player.vectors,
                 has_finished=player.has_finished,
-                differs_at=self._differs_at.get(place),
+                differs_at=self._differs_at.get(peer_id),
             )
 
     def _stuck(self) -> RunFailed:

@@ -17,8 +17,8 @@ from gossamer.runtime.interfaces import Key
 R = TypeVar("R")
 
 
-class TapedCourse:
-    """Answers a method as its tape says; implements `gossamer.runtime.interfaces.Course`.
+class TapeReplayer:
+    """Answers a method as its tape says; implements `gossamer.runtime.interfaces.Recorder`.
 
     A task that asks for what came later waits until `release` is called.
 
@@ -86,7 +86,7 @@ class TapedCourse:
     def now(self) -> float:
         return self.time_us / 1e6
 
-    async def hear(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
         event = await self._answer(key, work)
         if event.error is None and event.outcome is None:
             return await work
@@ -106,7 +106,7 @@ class TapedCourse:
         event = await self._answer(("boundary",))
         self._passed(completed, event.at in ((completed, checksum), (completed, None)))
 
-    def look(self, key: Key, value: R) -> R:
+    def record_value(self, key: Key, value: R) -> R:
         event = self._reader.next()
         if event is not None and event.is_immediate and event.key == key:
             self._views[key] = self._taken().outcome
@@ -124,7 +124,7 @@ class TapedCourse:
 
     def _letter_key(self, key: Key, lives: dict[int, str]) -> tuple[int, int, str, int, str]:
         _, src, kind, part = key
-        return self._receiver.place, src, kind, part, lives[src]
+        return self._receiver.peer_id, src, kind, part, lives[src]
 
     def _taken(self) -> TapedEvent:
         event = self._reader.take()

@@ -123,18 +123,18 @@ class TapedRun:
         """Return when the workers came that the run was not planned with, in their order."""
         came_s: dict[int, float] = {}  # by place
         for part in (walk.part for walk in self._workers):
-            if part.place >= part.process["workers"]:
-                came_s.setdefault(part.place, self._start_at_s(part.began_s))
+            if part.peer_id >= part.process["workers"]:
+                came_s.setdefault(part.peer_id, self._start_at_s(part.began_s))
         return [JoinAt(start=s) for s in accumulate((came_s[p] for p in sorted(came_s)), max)]
 
     def _leaves(self) -> list[LeaveAt]:
         """Return when workers were told to leave that have not come back."""
         leaves = []
-        for walk in {walk.part.place: walk for walk in self._workers}.values():
+        for walk in {walk.part.peer_id: walk for walk in self._workers}.values():
             if walk.part.end in _LEFT and self._went_on_without(walk):
                 lead = 1 if walk.part.process["syncers"] else LEAD_ROUNDS
                 told = _Moment(0.0, max(0, walk.last.completed - lead), 0.5 * self.round_s)
-                leaves.append(LeaveAt(worker=walk.part.place, start=self._start_s(told)))
+                leaves.append(LeaveAt(worker=walk.part.peer_id, start=self._start_s(told)))
         return leaves
 
     def _went_on_without(self, left: _Walk) -> bool:
@@ -187,7 +187,7 @@ class TapedRun:
         for index, walk in enumerate(self._walks):
             if walk.part.end is None:
                 later = (
-                    w.part for w in self._walks[index + 1 :] if w.part.place == walk.part.place
+                    w.part for w in self._walks[index + 1 :] if w.part.peer_id == walk.part.peer_id
                 )
                 back = next(later, None)
                 yield walk, math.inf if back is None else back.began_s
@@ -202,17 +202,17 @@ class TapedRun:
             when, start_s = "", self._start_at_s(walk.died_s)
             if part.is_worker:
                 when, start_s = f" in round {walk.last.completed}", self._start_s(walk.last)
-            crash = CrashAt(worker=part.place, start=start_s, return_after=away_s)
+            crash = CrashAt(worker=part.peer_id, start=start_s, return_after=away_s)
             yield TapedFault(f"{part.name} is killed{when}, {how}", "crashes", crash)
 
     def _cuts(self) -> Iterator[TapedFault]:
         """Links between two living workers on which transfers failed."""
         found: dict[tuple[int, int], list[_Moment]] = {}
-        away = [(w.part.place, w.died_s - self.round_s, back_s) for w, back_s in self._killed()]
+        away = [(w.part.peer_id, w.died_s - self.round_s, back_s) for w, back_s in self._killed()]
         for walk in self._walks:
             for peer, moments in walk.failures.items():
-                first, second = sorted((walk.part.place, peer))
-                absent = [(from_s, to_s) for place, from_s, to_s in away if place == peer]
+                first, second = sorted((walk.part.peer_id, peer))
+                absent = [(from_s, to_s) for peer_id, from_s, to_s in away if peer_id == peer]
                 found.setdefault((first, second), []).extend(
                     moment
                     for moment in moments

@@ -23,7 +23,7 @@ class PartId(NamedTuple):
         life: of its process.
     """
 
-    place: int
+    peer_id: int
     generation: int
     life: str
 
@@ -39,10 +39,10 @@ class MessageStore:
     def put(self, sender: PartId, message: Outgoing) -> None:
         """Take a message on; its sender may write to the payload from now on."""
         theirs = self._messages.setdefault((message.dst, sender.generation), {})
-        theirs[sender.place, message.tag] = message.payload.detach().clone()
+        theirs[sender.peer_id, message.tag] = message.payload.detach().clone()
 
     def _of(self, receiver: PartId) -> dict[tuple[int, Tag], Tensor]:
-        return self._messages.get((receiver.place, receiver.generation), {})
+        return self._messages.get((receiver.peer_id, receiver.generation), {})
 
     def has(self, receiver: PartId, src: int, tag: Tag) -> bool:
         """Return whether a message has been sent."""
@@ -64,9 +64,9 @@ class MessageStore:
     def post(self, sender: PartId, letter: Outgoing) -> None:
         """Take a letter on."""
         tag = letter.tag
-        key = (letter.dst, sender.place, tag.kind, tag.part, sender.life)
+        key = (letter.dst, sender.peer_id, tag.kind, tag.part, sender.life)
         payload = letter.payload.detach().clone()
-        came = Letter(sender.place, tag.step, letter.note or (), payload)
+        came = Letter(sender.peer_id, tag.step, letter.note or (), payload)
         self._letters.setdefault(key, {})[tag.step] = came
 
     def has_letter(self, key: tuple[int, int, str, int, str], step: int) -> bool:
@@ -83,8 +83,8 @@ class MessageStore:
 
     def forget(self, dst: int) -> None:
         """Drop what was sent to a place that has no further part."""
-        for place in [place for place in self._messages if place[0] == dst]:
-            del self._messages[place]
+        for peer_id in [peer_id for peer_id in self._messages if peer_id[0] == dst]:
+            del self._messages[peer_id]
         for key in [key for key in self._letters if key[0] == dst]:
             del self._letters[key]
 
@@ -99,8 +99,8 @@ class _Sent:
         """Do nothing: the tape knows what has arrived."""
 
 
-class StoreCarrier(Transport, Mail):
-    """One replayed part's connection; implements `gossamer.runtime.interfaces.Carrier`."""
+class StoreEndpoint(Transport, Mail):
+    """One replayed part's connection; implements `gossamer.runtime.interfaces.Endpoint`."""
 
     def __init__(self, store: MessageStore, sender: PartId) -> None:
         self._store, self._sender = store, sender

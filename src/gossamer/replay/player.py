@@ -17,8 +17,8 @@ from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
-from gossamer.replay.course import TapedCourse
-from gossamer.replay.messages import MessageStore, PartId, StoreCarrier
+from gossamer.replay.course import TapeReplayer
+from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.tapes import Reader, TapedPart
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import join_tag
@@ -62,7 +62,7 @@ class Kept:
             if about["start"] == "donor"
         }
         self.saved = {
-            (part.place, number)
+            (part.peer_id, number)
             for part in parts
             for number in (
                 part.about.get("merge", part.about["round"])
@@ -150,7 +150,7 @@ class Player:
         until: int | None,
         passed: Callable[[Player, int, bool], None],
     ) -> None:
-        self.part, self.place = part, part.place
+        self.part, self.peer_id = part, part.peer_id
         self._job, self._kept, self._until, self._passed = job, kept, until, passed
         self.is_worker = part.is_worker
         self._at_boundary: Vectors | None = None
@@ -158,9 +158,9 @@ class Player:
         self.has_reached = until is not None and self.completed >= until
         self._merge = part.about.get("merge", 0)
         generation = part.about["generation"]
-        self._sender = PartId(self.place, generation, part.process["life"])
+        self._sender = PartId(self.peer_id, generation, part.process["life"])
         self.reader = Reader(part.events())
-        self.course = TapedCourse(
+        self.recorder = TapeReplayer(
             self.reader, store, self._sender,
             began_us=part.about["at_us"], passed=self._note_passed,
         )  # fmt: skip
@@ -168,7 +168,7 @@ class Player:
         engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:
-            self.replica.worker = self.place
+            self.replica.worker = self.peer_id
         self._ctx = self._new_context(engine)
         self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
         self.state: MethodState | None = None
@@ -177,14 +177,14 @@ class Player:
     def _new_context(self, engine: Engine) -> WorkerContext:
         job = self._job
         return WorkerContext(
-            worker=self.place,
+            worker=self.peer_id,
             num_workers=job.training.workers,
             num_rounds=job.training.rounds,
             seed=job.seed,
             deadline_s=job.deadline_s,
             replica=self.replica,
             trainer=_Trainer(engine, self.replica),
-            carrier=StoreCarrier(self._store, self._sender),
+            endpoint=StoreEndpoint(self._store, self._sender),
             members=lambda: _EVERYBODY,
             boundary=self._boundary,
             progress=Progress(),
@@ -192,7 +192,7 @@ class Player:
             num_syncers=job.method.num_syncers,
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=_at_once if self.part.computes_beside else None,
+            beside=_at_once if self.part.computes_in_thread else None,
         )
 
     # ----------------------------------------------------------------------------------- its turns
@@ -208,13 +208,13 @@ class Player:
             about = self.part.about
             key = about["donor"], about["generation"], about["round"]
             has_state = about["start"] != "donor" or key in self._kept.donations
-            return has_state and self.course.missing(begins=True) is None
+            return has_state and self.recorder.missing(begins=True) is None
         event = self.reader.next()
         if event is None or self.task.done():
             return True
-        return self.course.is_asked(event) and self.course.missing() is None
+        return self.recorder.is_asked(event) and self.recorder.missing() is None
 
-    async def go_on(self) -> None:
+    async def advance(self) -> None:
         """Begin, or let the next event through."""
         if self.task is None:
             await self._start()
@@ -222,25 +222,25 @@ class Player:
             await self.finish()
             raise RunFailed(f"{self.part.name} has ended here, and its tape goes on")
         else:
-            self.course.release()
+            self.recorder.release()
 
     @property
     def time_s(self) -> float:
         """Return when its next event came, by the clock of its machine."""
         event, started = self.reader.next(), self.part.process["time_s"]
         passed_us = 0 if event is None else max(0, event.passed_us)
-        return float(started + (self.course.time_us + passed_us) / 1e6)
+        return float(started + (self.recorder.time_us + passed_us) / 1e6)
 
     def waits_for(self) -> str:
         """Return what keeps it from going on, as text."""
         if self.task is None:
-            missing = self.course.missing(begins=True)
+            missing = self.recorder.missing(begins=True)
             return f"waits for {missing or 'the state of its donor'}, which was not sent"
         event = self.reader.next()
-        if event is not None and self.course.is_asked(event):
-            return f"waits for {self.course.missing()}, which was not sent"
+        if event is not None and self.recorder.is_asked(event):
+            return f"waits for {self.recorder.missing()}, which was not sent"
         goes_on = "ends" if event is None else f"goes on with {event.key}"
-        return f"asks for {self.course.asked}, and its tape {goes_on}"
+        return f"asks for {self.recorder.asked}, and its tape {goes_on}"
 
     # --------------------------------------------------------------------------------------- start
 
@@ -251,9 +251,9 @@ class Player:
         if self.is_worker:
             settle(state, self.replica)
         self._ctx.encoding = method.encoding(state)
-        self._ctx.course = self.course
+        self._ctx.recorder = self.recorder
         run = method.run if self.is_worker else method.run_syncer
-        self.task = asyncio.create_task(run(self._ctx, state), name=f"place {self.place}")
+        self.task = asyncio.create_task(run(self._ctx, state), name=f"place {self.peer_id}")
 
     async def _first_state(self) -> MethodState:
         method, about, replica = self._job.method, self.part.about, self.replica
@@ -271,7 +271,7 @@ class Player:
         return blank if about["start"] == "seed" else await self._take_donation(blank)
 
     def _checkpoint(self, number: int) -> OwnCheckpoint:
-        checkpoint = self._kept.checkpoints.get((self.place, number))
+        checkpoint = self._kept.checkpoints.get((self.peer_id, number))
         if checkpoint is None:
             raise RunFailed(
                 f"{self.part.name} went on from its checkpoint {number}, and no tape says how it "
@@ -283,11 +283,11 @@ class Player:
         about = self.part.about
         donor = about["donor"]
         theirs, donation = self._kept.donations[donor, about["generation"], about["round"]]
-        entry = Entry(worker=self.place, incarnation=0, start="donor", round=about["round"])
-        await donate(theirs, self.place, join_tag(entry), donation)
+        entry = Entry(worker=self.peer_id, incarnation=0, start="donor", round=about["round"])
+        await donate(theirs, self.peer_id, join_tag(entry), donation)
         state = await accept(self._ctx, donor, join_tag(entry), blank, self._job.moments)
         if state is None:
-            raise RunFailed(f"the state of worker {donor} does not fit worker {self.place}")
+            raise RunFailed(f"the state of worker {donor} does not fit worker {self.peer_id}")
         if about.get("moments_of") is not None and self.replica.optimizer is not None:
             kept = self._checkpoint(about["moments_of"]).tensors
             self.replica.optimizer.load_state_tensors(below("moments.", kept))
@@ -300,19 +300,19 @@ class Player:
         kept, generation = self._kept, self._sender.generation
         if self.is_worker:
             completed = number = state.rounds_completed
-            if (self.place, generation, completed) in kept.given:
+            if (self.peer_id, generation, completed) in kept.given:
                 rounded = self._job.method.rounded_for_joiners
                 donation = pack(self.replica, state, self._job.moments, rounded=rounded)
-                kept.donations[self.place, generation, completed] = ctx, donation
+                kept.donations[self.peer_id, generation, completed] = ctx, donation
         else:
             self._merge = number = self._merge + 1
         self._keep(state, number)
 
     def _keep(self, state: MethodState, number: int) -> None:
         """Keep a checkpoint that a process has gone on from."""
-        if (self.place, number) in self._kept.saved:
+        if (self.peer_id, number) in self._kept.saved:
             checkpoint = OwnCheckpoint.of(self.replica, state, self._sender.generation)
-            self._kept.checkpoints[self.place, number] = checkpoint
+            self._kept.checkpoints[self.peer_id, number] = checkpoint
 
     def _note_passed(self, completed: int, is_equal: bool) -> None:
         if self.has_reached:

@@ -11,7 +11,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossamer.cluster.net.certs import place_name
+from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
@@ -64,10 +64,10 @@ class TapedPart:
     offset: int
 
     @property
-    def place(self) -> int:
+    def peer_id(self) -> int:
         """Return its index among workers and syncers."""
-        place: int = self.process["place"]
-        return place
+        peer_id: int = self.process["place"]
+        return peer_id
 
     @property
     def is_worker(self) -> bool:
@@ -80,7 +80,7 @@ class TapedPart:
         return not self.is_worker and self.process["machine"].get("device") == "cpu"
 
     @property
-    def computes_beside(self) -> bool:
+    def computes_in_thread(self) -> bool:
         """Return whether its arithmetic was done beside the event loop, and is among its events.
 
         In earlier releases the methods with syncers did theirs at once, however large the model.
@@ -94,7 +94,7 @@ class TapedPart:
     def name(self) -> str:
         """Return the name of its process, for people."""
         planned = self.process["workers"], self.process["syncers"]
-        return place_name(self.place, *planned).replace("-", " ")
+        return peer_name(self.peer_id, *planned).replace("-", " ")
 
     @property
     def began_s(self) -> float:

@@ -23,7 +23,7 @@ class FollowedRun:
         self._before: dict[int, tuple[float, Mapping[str, Any]]] = {}  # worker: time, its figures
         self._told_s = 0.0  # time of the newest event that is kept
 
-    def hear(self, answer: Mapping[str, Any], now_s: float) -> Record:
+    def on_status(self, answer: Mapping[str, Any], now_s: float) -> Record:
         """Return the run so far.
 
         Args:

@@ -37,7 +37,7 @@ from gossamer.utils.checkpoint_folders import (
     is_empty,
     newest_whole,
     sweep,
-    written_aside,
+    written_atomically,
 )
 from gossamer.utils.class_loading import reference_to
 from gossamer.utils.files import (
@@ -261,7 +261,7 @@ class RunFolder:
         """
         if not isinstance(task, Exports):
             return
-        with written_aside(self.exported) as aside:
+        with written_atomically(self.exported) as aside:
             task.export(averaged, aside)
 
     def write_results(self, recipe: Recipe, task: Task, result: SimulationResult) -> None:

@@ -14,7 +14,7 @@ from gossamer.reproduce.tuned import (
     Progress,
     Results,
     TunedComparison,
-    carry_out,
+    run_comparison,
 )
 from gossamer.sim.listener import StopFlag
 
@@ -129,7 +129,7 @@ class Contest:
         for comparison, setting in zip(self.comparisons(order), self.settings, strict=True):
             if not order.only_show and comparison.ready():
                 order.starting(comparison.recipe)
-                carry_out(comparison, order.num_together, order.stop, order.progress)
+                run_comparison(comparison, order.num_together, order.stop, order.progress)
             title = f"{setting.title}, {comparison.recipe.train.rounds} rounds"
             found.append(findings_of(comparison, title, setting.published))
         return found

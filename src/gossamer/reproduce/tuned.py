@@ -298,7 +298,7 @@ def next_tries(scores: Mapping[Try, float], shifts: Sequence[int], num_tries: in
 Progress = Callable[[int, int, str], None]  # finished runs, runs in all, the newest
 
 
-def carry_out(
+def run_comparison(
     comparison: TunedComparison,
     num_together: int,
     stop: StopFlag,

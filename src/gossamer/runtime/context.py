@@ -44,7 +44,7 @@ from gossamer.errors import (
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
-from gossamer.runtime.interfaces import Carrier, Course, Trainer
+from gossamer.runtime.interfaces import Endpoint, Recorder, Trainer
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
@@ -74,13 +74,13 @@ class _Unsent:
 class _Followed:
     """A transfer whose end is one of a course's events."""
 
-    def __init__(self, transfer: Transfer, course: Course, message: Outgoing) -> None:
-        self._transfer, self._course = transfer, course
+    def __init__(self, transfer: Transfer, recorder: Recorder, message: Outgoing) -> None:
+        self._transfer, self._recorder = transfer, recorder
         self._key = ("sent", message.dst, message.tag)
         self.cancel = transfer.cancel
 
     async def delivered(self) -> None:
-        await self._course.hear(self._key, self._transfer.delivered())
+        await self._recorder.record_wait(self._key, self._transfer.delivered())
 
 
 def in_host_memory(message: Outgoing) -> Outgoing:
@@ -115,7 +115,7 @@ class WorkerContext(Outlet, Mail):
         failure: why the method has called its result spoilt; None if it has not.
     """
 
-    course: Course | None = None
+    recorder: Recorder | None = None
     patience: Patience | None = None
     failure: str | None = None
     estimates_tokens: bool = True
@@ -131,7 +131,7 @@ class WorkerContext(Outlet, Mail):
         training: Training,
         replica: Replica,
         trainer: Trainer,
-        carrier: Carrier,
+        endpoint: Endpoint,
         members: Callable[[], MemberLog],
         boundary: Callable[[WorkerContext, MethodState], Awaitable[None]],
         progress: Progress,
@@ -146,15 +146,15 @@ class WorkerContext(Outlet, Mail):
         norm_ratio_max: float | None = None,
         cuts_averages: bool = True,
         beside: Beside | None = None,
-        carrier_copies: bool = False,
+        endpoint_copies: bool = False,
     ) -> None:
         self.worker, self.num_workers, self.num_rounds = worker, num_workers, num_rounds
         self.syncers = tuple(range(num_workers, num_workers + num_syncers))
         self.seed, self.deadline, self.replica = seed, deadline_s, replica
         self.norm_ratio_max, self.tokens = norm_ratio_max, training.tokens
         self.cuts_averages, self._settings = cuts_averages, training
-        self._trainer, self._carrier, self._beside = trainer, carrier, beside
-        self._copies = not carrier_copies
+        self._trainer, self._endpoint, self._beside = trainer, endpoint, beside
+        self._copies = not endpoint_copies
         self._members, self._boundary, self._report = members, boundary, report
         self._warn, self._warned_of = warn, set[str]()
         self.exchanges = Exchanges()
@@ -175,16 +175,16 @@ class WorkerContext(Outlet, Mail):
     def _untaped(self) -> WorkerContext:
         """Return this context for work beside the method, which is not in its course of events."""
         other = copy.copy(self)
-        other.course = None
+        other.recorder = None
         return other
 
     def end_method(self) -> None:
         """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
-        self.encoding, self.course, self.norm_ratio_max = Encoding(), None, None
+        self.encoding, self.recorder, self.norm_ratio_max = Encoding(), None, None
         self._settings = self._settings.model_copy(update={"batch_sizes": None})
 
     @property
-    def computes_beside(self) -> bool:
+    def computes_in_thread(self) -> bool:
         """Return whether arithmetic is done beside the event loop."""
         return self._beside is not None
 
@@ -198,7 +198,9 @@ class WorkerContext(Outlet, Mail):
         return self._looked_at("joining", self._joining())
 
     def _looked_at(self, name: str, places: tuple[int, ...]) -> tuple[int, ...]:
-        return places if self.course is None else tuple(self.course.look((name,), places))
+        return (
+            places if self.recorder is None else tuple(self.recorder.record_value((name,), places))
+        )
 
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]
@@ -213,10 +215,10 @@ class WorkerContext(Outlet, Mail):
                 return cast(R, out)  # as it is: PyTorch imports its compiler to look at shapes
             return work(*args, **kwargs)
         done: Awaitable[R] = self._beside(partial(work, *args, **kwargs))
-        return await (done if self.course is None else self.course.compute(("compute",), done))
+        return await (done if self.recorder is None else self.recorder.compute(("compute",), done))
 
     def now(self) -> float:
-        return asyncio.get_running_loop().time() if self.course is None else self.course.now()
+        return asyncio.get_running_loop().time() if self.recorder is None else self.recorder.now()
 
     def rng(self, name: str) -> torch.Generator:
         return torch_stream(self.seed, "method", name, self.worker, self.round_index)
@@ -235,9 +237,9 @@ class WorkerContext(Outlet, Mail):
         return Round(round_.index, members)
 
     def _seen(self, name: str, members: Members) -> Members:
-        if self.course is None:
+        if self.recorder is None:
             return members
-        epoch, workers = self.course.look((name,), (members.epoch, members.workers))
+        epoch, workers = self.recorder.record_value((name,), (members.epoch, members.workers))
         return Members(epoch, tuple(workers))
 
     def task_group(self) -> TaskGroup:
@@ -248,15 +250,15 @@ class WorkerContext(Outlet, Mail):
     def dispatch(self, message: Outgoing) -> Transfer:
         round_index = message.tag.round_index
         self._charge(round_index, message)
-        if self.course is not None:
-            self.course.leave()
+        if self.recorder is not None:
+            self.recorder.leave()
         transfer: Transfer = _Unsent(message.dst)
         if self._members().takes_part(message.dst, round_index):
-            transfer = self._carrier.dispatch(in_host_memory(message) if self._copies else message)
-        return transfer if self.course is None else _Followed(transfer, self.course, message)
+            transfer = self._endpoint.dispatch(in_host_memory(message) if self._copies else message)
+        return transfer if self.recorder is None else _Followed(transfer, self.recorder, message)
 
     def _charge(self, round_index: int, message: Outgoing) -> None:
-        weight = self._carrier.weight(message)
+        weight = self._endpoint.weight(message)
         self.progress.sent_to.add(message.dst)
         self._ledger.add(round_index, message.tag.kind, self.worker, message.dst, weight)
 
@@ -271,7 +273,9 @@ class WorkerContext(Outlet, Mail):
             try:
                 work = self._received(src, tag, wait_s)
                 payload = await (
-                    work if self.course is None else self.course.hear(("recv", src, tag), work)
+                    work
+                    if self.recorder is None
+                    else self.recorder.record_wait(("recv", src, tag), work)
                 )
             except CommError as error:
                 progress.failed_transfers += 1
@@ -312,7 +316,7 @@ class WorkerContext(Outlet, Mail):
             own = tag._replace(phase=phase, part=next(parts))
             for peer in group:
                 if peer != self.worker and self._members().takes_part(peer, tag.round_index):
-                    self._carrier.dispatch(
+                    self._endpoint.dispatch(
                         Outgoing(peer, own, torch.empty(0, device="cpu"), CONTROL)
                     )
 
@@ -331,7 +335,7 @@ class WorkerContext(Outlet, Mail):
             self._note_repeats()
             tell(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
 
-        return self._carrier.averaging(
+        return self._endpoint.averaging(
             Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)
         )
 
@@ -399,30 +403,32 @@ class WorkerContext(Outlet, Mail):
     async def _received(self, src: int, tag: Tag, wait_s: float) -> Tensor:
         if self._members().is_forsaken(src, tag):
             raise PeerLost(f"worker {src} takes no part in this round, as is known by now")
-        return await self._carrier.recv(src, tag, wait_s)
+        return await self._endpoint.recv(src, tag, wait_s)
 
     # --------------------------------------------------------------------------------- letters
 
     def dispatch_letter(self, letter: Outgoing) -> None:
         self._charge(self.round_index, letter)
-        if self.course is not None:
-            self.course.leave()
-        self._carrier.dispatch_letter(in_host_memory(letter) if self._copies else letter)
+        if self.recorder is not None:
+            self.recorder.leave()
+        self._endpoint.dispatch_letter(in_host_memory(letter) if self._copies else letter)
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
-        take = partial(self._carrier.poll, src, kind, part)
+        take = partial(self._endpoint.poll, src, kind, part)
         key = ("poll", src, kind, part)
-        letter = take() if self.course is None else self.course.poll(key, take)
+        letter = take() if self.recorder is None else self.recorder.poll(key, take)
         if letter is None or not self._copies:
             return letter
         payload = to_device(letter.payload, self.replica.parameters.device)
         return letter if payload is letter.payload else replace(letter, payload=payload)
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
-        keys = self._carrier.arrived()
-        if self.course is None:
+        keys = self._endpoint.arrived()
+        if self.recorder is None:
             return keys
-        return tuple((src, kind, part) for src, kind, part in self.course.look(("arrived",), keys))
+        return tuple(
+            (src, kind, part) for src, kind, part in self.recorder.record_value(("arrived",), keys)
+        )
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         # Without a timeout a worker listens in the background, and is not idle; a syncer is.
@@ -431,10 +437,10 @@ class WorkerContext(Outlet, Mail):
             self.progress.during("waits") if waits else nullcontext(),
             nullcontext() if timeout is None else self.progress.waiting_for_letter(),
         ):
-            work = self._carrier.mail(seen, timeout)
+            work = self._endpoint.mail(seen, timeout)
             # Two tasks of a worker may listen, of which one does so for ever.
             key = ("mail",) if timeout is None else ("mail", "timed")
-            return await (work if self.course is None else self.course.hear(key, work))
+            return await (work if self.recorder is None else self.recorder.record_wait(key, work))
 
     # -------------------------------------------------------------------------------- training
 
@@ -462,11 +468,11 @@ class WorkerContext(Outlet, Mail):
 
     async def predict(self) -> Tensor:
         work = self._trainer.predict()
-        return await (work if self.course is None else self.course.compute(("predict",), work))
+        return await (work if self.recorder is None else self.recorder.compute(("predict",), work))
 
     async def _training(self, name: str, work: Awaitable[R]) -> R:
         with self.progress.during("trainings"):
-            return await (work if self.course is None else self.course.compute((name,), work))
+            return await (work if self.recorder is None else self.recorder.compute((name,), work))
 
     def _count(self, report: TrainReport) -> None:
         self._loss_sum += report.loss * report.num_steps
@@ -489,18 +495,18 @@ class WorkerContext(Outlet, Mail):
         progress.rounds_completed, progress.repeats = state.rounds_completed, False
         progress.in_vain_s, progress.blame = {}, None
         self._recv_errors.clear()
-        self._carrier.begin_round(state.rounds_completed)
+        self._endpoint.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
         if state.rounds_completed < self.num_rounds:
             self.left_out, progress.round_started = [], state.rounds_completed
         self._report()
 
     async def _pass_boundary(self, state: MethodState) -> None:
-        if self.course is None:
+        if self.recorder is None:
             await self._boundary(self, state)
             return
-        self.course.leave()  # what is saved, and what a donor gives
-        await self.course.boundary(state.rounds_completed, self._summed_boundary(state))
+        self.recorder.leave()  # what is saved, and what a donor gives
+        await self.recorder.boundary(state.rounds_completed, self._summed_boundary(state))
 
     async def _summed_boundary(self, state: MethodState) -> int:
         """Pass the boundary; a checksum of a worker's parameters, 0 of a syncer, which has none."""

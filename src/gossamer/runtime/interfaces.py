@@ -3,7 +3,7 @@
 The interface for recording the events of a method's run, and for replaying them.
 
 A method's numerics depend on the seed, the data, the answers that it gets from the world, and their
-order. All answers pass through `members.context`, which reports each one to a `Course`. Between
+order. All answers pass through `members.context`, which reports each one to a `Recorder`. Between
 machines the course is written to a tape (`cluster.tape`); a replay (`gossamer.replay`) gives the
 same answers in the same order.
 """
@@ -23,7 +23,7 @@ from gossamer.runtime.transport import Transport
 from gossamer.training.replica import TrainReport
 
 
-class Carrier(Transport, Mail, Protocol):
+class Endpoint(Transport, Mail, Protocol):
     """A carrier of messages and letters that knows their weight on the wire."""
 
     def weight(self, message: Outgoing) -> int:
@@ -66,13 +66,13 @@ Key = tuple[Any, ...]
 """What is asked, by name; with whom; and the `Tag`, where there is one."""
 
 
-class Course(Protocol):
+class Recorder(Protocol):
     """The events of one method's run, each of which resumes one of its tasks."""
 
     def now(self) -> float:
         """Return the seconds, which change at events only, so that a replay reads the same."""
 
-    async def hear(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
         """Return what `work` brings from the world outside; a number is part of the event.
 
         Raises `CommError` as `work` does.
@@ -84,7 +84,7 @@ class Course(Protocol):
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
         """Pass the boundary after so many rounds; `work` returns a checksum of the parameters."""
 
-    def look(self, key: Key, value: R) -> R:
+    def record_value(self, key: Key, value: R) -> R:
         """Return `value`, a view of the others in plain numbers."""
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:

@@ -35,7 +35,7 @@ class Letterbox:
         if letter.step <= self.newest_step(key):
             return False
         self._letters[key], self._newest[key] = letter, letter.step
-        self.tell()
+        self.notify()
         return True
 
     def poll(self, src: int, kind: str, part: int) -> Letter | None:
@@ -46,7 +46,7 @@ class Letterbox:
         """See `Mail.arrived`."""
         return tuple(self._letters)
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake the tasks that wait for news."""
         self._news += 1
         waiting, self._waiting = self._waiting, []

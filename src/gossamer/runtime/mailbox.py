@@ -1,6 +1,6 @@
 """The messages to one worker, come or waited for: the receiving half of the transport's rules.
 
-Both worlds use it (see `gossamer.runtime.transport` for the rules). A message is a `Parcel` from the
+Both worlds use it (see `gossamer.runtime.transport` for the rules). A message is a `Incoming` from the
 moment that it is announced. Its transport fills it and says how that ended; the method takes it.
 """
 
@@ -23,7 +23,7 @@ LOOKS = 4  # in a deadline, at the transfers of an average
 
 
 @dataclass(eq=False, slots=True)
-class Parcel:
+class Incoming:
     """One message of another worker.
 
     Its state: "coming" (not all of it is here), "arrived", "handed" (to a receiver that is about to
@@ -78,14 +78,14 @@ class Average:
 class Extender(Protocol):
     """Extends the waits for peers that make progress; see `gossamer.runtime.patience`."""
 
-    def hear(self, src: int, tag: Tag, payload: Tensor) -> None:
+    def on_query(self, src: int, tag: Tag, payload: Tensor) -> None:
         """Take a message of the kind `QUERY`."""
 
     def extend(self, src: int, after_s: float) -> float | None:
         """Return until when a wait for `src` goes on, if that is later than `after_s`."""
 
 
-P = TypeVar("P", bound=Parcel)
+P = TypeVar("P", bound=Incoming)
 
 
 class Mailbox(Generic[P]):
@@ -94,7 +94,7 @@ class Mailbox(Generic[P]):
     def __init__(self, worker: int) -> None:
         self._worker = worker
         self.extender: Extender | None = None
-        self._parcels: dict[Key, P] = {}
+        self._incoming: dict[Key, P] = {}
         self._waiting: dict[Key, asyncio.Future[P]] = {}
         self._waits_since: dict[Key, float] = {}
         self._timers: dict[Key, asyncio.TimerHandle] = {}
@@ -108,9 +108,9 @@ class Mailbox(Generic[P]):
 
     # -------------------------------------------------------------------------- for the transport
 
-    def announce(self, parcel: P) -> None:
+    def announce(self, incoming: P) -> None:
         """Note that a parcel is coming."""
-        self._parcels[parcel.key] = parcel
+        self._incoming[incoming.key] = incoming
 
     def refusal(self, src: int, tag: Tag) -> CommError | None:
         """Return why a message is not wanted; None where it is."""
@@ -120,48 +120,50 @@ class Mailbox(Generic[P]):
             return LinkFailed(f"worker {self._worker} no longer waits for this message")
         return None
 
-    def arrive(self, parcel: P) -> None:
+    def arrive(self, incoming: P) -> None:
         """Hand a parcel over that is complete."""
-        parcel.state, tag = "arrived", parcel.key[1]
+        incoming.state, tag = "arrived", incoming.key[1]
         if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
-        if tag.kind == QUERY and self.extender is not None and parcel.payload is not None:
-            self.extender.hear(parcel.key[0], tag, parcel.payload)
-        self._hand_over(parcel)
-        self._note_newest(parcel)
+        if tag.kind == QUERY and self.extender is not None and incoming.payload is not None:
+            self.extender.on_query(incoming.key[0], tag, incoming.payload)
+        self._hand_over(incoming)
+        self._note_newest(incoming)
 
-    def _note_newest(self, parcel: P) -> None:
+    def _note_newest(self, incoming: P) -> None:
         """Note a sender's newest round and step, and fail the waits for its earlier messages."""
-        src, tag = parcel.key
-        place, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
-        if newest is None or place > newest:
-            self._newest[src, tag.kind] = place
+        src, tag = incoming.key
+        peer_id, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
+        if newest is None or peer_id > newest:
+            self._newest[src, tag.kind] = peer_id
             self._wake_left_behind(src)
 
-    def fail(self, parcel: P, error: CommError) -> None:
+    def fail(self, incoming: P, error: CommError) -> None:
         """Tell the receiver that a parcel will not come, or must not be taken."""
-        if parcel.is_coming or parcel.state == "arrived":
-            parcel.state, parcel.error = "failed", error
-            self._release(parcel)
-            if self._parcels.get(parcel.key) is parcel:  # not for a former process in this place
-                self._hand_over(parcel)
-                self._note_newest(parcel)
+        if incoming.is_coming or incoming.state == "arrived":
+            incoming.state, incoming.error = "failed", error
+            self._release(incoming)
+            if (
+                self._incoming.get(incoming.key) is incoming
+            ):  # not for a former process in this place
+                self._hand_over(incoming)
+                self._note_newest(incoming)
 
-    def _hand_over(self, parcel: P) -> None:
-        waiter = self._waiting.pop(parcel.key, None)
+    def _hand_over(self, incoming: P) -> None:
+        waiter = self._waiting.pop(incoming.key, None)
         if waiter is not None and not waiter.done():
-            parcel.state = "handed"
-            waiter.set_result(parcel)
+            incoming.state = "handed"
+            waiter.set_result(incoming)
 
-    def _release(self, parcel: P) -> None:
+    def _release(self, incoming: P) -> None:
         """Forget the payload of a parcel that was taken or has failed."""
-        parcel.payload = None
+        incoming.payload = None
 
-    def _drop(self, parcel: P, error: CommError) -> None:
+    def _drop(self, incoming: P, error: CommError) -> None:
         """Forget a parcel altogether."""
-        self.fail(parcel, error)
-        if self._parcels.get(parcel.key) is parcel:
-            del self._parcels[parcel.key]
+        self.fail(incoming, error)
+        if self._incoming.get(incoming.key) is incoming:
+            del self._incoming[incoming.key]
 
     # ------------------------------------------------------------------------------- left behind
 
@@ -174,10 +176,10 @@ class Mailbox(Generic[P]):
         src, tag = key
         if self._is_coming(key):
             return None
-        newest, place = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
-        if newest[:2] > place or src in self._finished:
+        newest, peer_id = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
+        if newest[:2] > peer_id or src in self._finished:
             return OutOfSync(f"worker {src} has gone on without this worker")
-        if newest > (*place, tag.epoch):
+        if newest > (*peer_id, tag.epoch):
             return PeerLost(f"worker {src} has begun again, as the members have changed")
         return None
 
@@ -203,31 +205,31 @@ class Mailbox(Generic[P]):
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         """See `Transport.recv`."""
         key = (src, tag)
-        parcel = self._parcels.get(key)
-        if parcel is None or parcel.state not in ("arrived", "failed") or parcel.told:
+        incoming = self._incoming.get(key)
+        if incoming is None or incoming.state not in ("arrived", "failed") or incoming.told:
             error = PeerLost(f"worker {src} is gone") if src in self._lost else self._why_never(key)
             if error is not None:
                 self._closed.add(key)
                 raise error
-            parcel = await self._wait(key, timeout_s)
-        if parcel.error is not None:
-            parcel.state, parcel.told = "failed", True
-            raise parcel.error
-        payload = parcel.payload
+            incoming = await self._wait(key, timeout_s)
+        if incoming.error is not None:
+            incoming.state, incoming.told = "failed", True
+            raise incoming.error
+        payload = incoming.payload
         check(payload is not None, "a message that has arrived has a payload")
         assert payload is not None
-        parcel.state = "taken"
-        self._release(parcel)
-        self._forget_taken(parcel)
+        incoming.state = "taken"
+        self._release(incoming)
+        self._forget_taken(incoming)
         return payload
 
     def _is_awaited(self, key: Key) -> None:
         """Note that somebody begins to wait for a message."""
         return
 
-    def _forget_taken(self, parcel: P) -> None:
+    def _forget_taken(self, incoming: P) -> None:
         """Forget a parcel that was taken."""
-        self._parcels.pop(parcel.key, None)
+        self._incoming.pop(incoming.key, None)
 
     async def _wait(self, key: Key, timeout_s: float) -> P:
         check(key not in self._waiting, f"two tasks wait for the same message: {key}")
@@ -241,8 +243,8 @@ class Mailbox(Generic[P]):
             return await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
-                parcel = waiter.result()  # it came in the instant of the cancellation: keep it
-                parcel.state = "arrived" if parcel.error is None else "failed"
+                incoming = waiter.result()  # it came in the instant of the cancellation: keep it
+                incoming.state = "arrived" if incoming.error is None else "failed"
             raise
         finally:
             if (timer := self._timers.pop(key, None)) is not None:
@@ -272,8 +274,8 @@ class Mailbox(Generic[P]):
             self._give_up(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
 
     def _is_coming(self, key: Key) -> bool:
-        parcel = self._parcels.get(key)
-        return parcel is not None and parcel.is_coming
+        incoming = self._incoming.get(key)
+        return incoming is not None and incoming.is_coming
 
     @contextmanager
     def averaging(self, average: Average) -> Iterator[None]:
@@ -295,7 +297,7 @@ class Mailbox(Generic[P]):
         awaited = (key for key in self._waiting if key[1][:3] == average.tag[:3])
         senders = {key[0] for key in awaited if self._is_coming(key)}
         # All their parcels count, as the awaited one may have to wait for its turn.
-        parcels = self._parcels.values() if senders else ()
+        parcels = self._incoming.values() if senders else ()
         now = sum(p.bytes_so_far for p in parcels if p.key[0] in senders and p.is_coming)
         before, average.bytes_so_far = average.bytes_so_far, now
         if now not in (0, before):
@@ -307,8 +309,8 @@ class Mailbox(Generic[P]):
         """See `Transport.begin_round`."""
         self._round_index = round_index
         late = self._late()
-        for parcel in [p for k, p in self._parcels.items() if k[1].round_index < round_index]:
-            self._drop(parcel, late)
+        for incoming in [p for k, p in self._incoming.items() if k[1].round_index < round_index]:
+            self._drop(incoming, late)
         self._closed = {key for key in self._closed if key[1].round_index >= round_index}
 
     def _late(self) -> CommError:
@@ -322,8 +324,8 @@ class Mailbox(Generic[P]):
         self._lost.add(worker)
         lost = PeerLost(f"worker {worker} is gone")
         self.forsake(lambda src, tag: src == worker, lost)
-        for parcel in [p for k, p in self._parcels.items() if k[0] == worker and p.is_coming]:
-            self.fail(parcel, lost)
+        for incoming in [p for k, p in self._incoming.items() if k[0] == worker and p.is_coming]:
+            self.fail(incoming, lost)
 
     def peer_back(self, worker: int) -> None:
         """See `Transport.peer_back`."""

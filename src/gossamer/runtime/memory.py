@@ -38,7 +38,7 @@ class MemoryNeed:
         rough: estimates of what comes and goes.
     """
 
-    place: str
+    location: str
     free: int | None
     sure: dict[str, int]
     rough: dict[str, int] = field(default_factory=dict)
@@ -57,7 +57,7 @@ class MemoryNeed:
         parts = [f"{name} {format_bytes(size)}" for name, size in self.sure.items() if size]
         parts += [f"{name} about {format_bytes(size)}" for name, size in self.rough.items() if size]
         free = "" if self.free is None else f" of {format_bytes(self.free)} free"
-        return f"{self.place}: {format_bytes(self.total)}{free} ({', '.join(parts)})"
+        return f"{self.location}: {format_bytes(self.total)}{free} ({', '.join(parts)})"
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class MemoryPlan:
             if needs.does_not_fit:
                 fewer = "lower train.workers, or " if self.num_replicas > 1 else ""
                 raise ConfigError(
-                    f"{needs.place} has {format_bytes(needs.free or 0)} free, and "
+                    f"{needs.location} has {format_bytes(needs.free or 0)} free, and "
                     f"{self._replicas} need {format_bytes(sum(needs.sure.values()))} "
                     f"({', '.join(f'{k} {format_bytes(v)}' for k, v in needs.sure.items() if v)}); "
                     f"{fewer}take a smaller model, another train.device, or an optimizer that "
@@ -144,8 +144,8 @@ def plan_memory(
     rough = dict(messages) if is_host else {}
     if sum(sure.values()) >= LARGE_BYTES:
         rough["activations"] = activations() or 0
-    place = "host memory" if is_host else str(device)
-    needs = [MemoryNeed(place, free[device.type], sure, rough)]
+    location = "host memory" if is_host else str(device)
+    needs = [MemoryNeed(location, free[device.type], sure, rough)]
     if not is_host:
         results = {"results": num_replicas * size}
         needs.append(MemoryNeed("host memory", free["cpu"], results, messages))

@@ -28,7 +28,7 @@ class Participant(ABC):
 
     role: ClassVar[Role]
 
-    place: int  # among the run's workers, and syncers after them
+    peer_id: int  # among the run's workers, and syncers after them
     incarnation: int  # counts the processes that have had this place
     progress: Progress
     mixing = Mixing()  # after the last round
@@ -43,7 +43,7 @@ class Participant(ABC):
         self._changed = asyncio.Event()  # there is a newer view, or this process was given up
         self._out_of_sync: OutOfSync | None = None
         self._in_method = False
-        self._was_given_up = False  # once, in this run
+        self._was_evicted = False  # once, in this run
 
     # --------------------------------------------------------------------------- what differs
 
@@ -75,7 +75,7 @@ class Participant(ABC):
         """Wait until all work of the method's last run has ended."""
         return
 
-    def _tell(self, kind: str, fields: dict[str, Any]) -> None:
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event."""
         return
 
@@ -90,15 +90,15 @@ class Participant(ABC):
         self._peers.apply(view)
         self._log = view.log.member_log
         self._at_news(view)
-        self._transport.tell()
+        self._transport.notify()
         self._changed.set()
 
     def _forget_run(self) -> None:
         """Discard what belongs to the present run, to join another."""
         self._view, self._log, self._out_of_sync = None, MemberLog(()), None
-        self._in_method = self._was_given_up = False
+        self._in_method = self._was_evicted = False
 
-    def given_up(self, error: OutOfSync, incarnation: int) -> None:
+    def on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Note that the others continue without this process; `take_part` then joins again."""
         if self._out_of_sync is None and incarnation == self.incarnation:
             self._out_of_sync = error
@@ -119,8 +119,8 @@ class Participant(ABC):
             if self._out_of_sync is not None:
                 raise self._out_of_sync
             view = self._newest_view()
-            entry = view.entry(self.place)
-            if self.place in view.leaving and (entry is None or entry.start != "over"):
+            entry = view.entry(self.peer_id)
+            if self.peer_id in view.leaving and (entry is None or entry.start != "over"):
                 raise Interrupted("ended in order, before it had anything to do")
             decided = entry is not None and entry.start != "wait"
             if entry is not None and decided and entry.incarnation == self.incarnation:
@@ -167,9 +167,9 @@ class Participant(ABC):
                     await self._run_method(state)
                 return state
             except OutOfSync as error:
-                self._in_method, self._was_given_up = False, True
-                self._tell("out_of_sync", {"reason": str(error)})
-                if self._saves_and_ends or self.place in self._newest_view().leaving:
+                self._in_method, self._was_evicted = False, True
+                self._emit("out_of_sync", {"reason": str(error)})
+                if self._saves_and_ends or self.peer_id in self._newest_view().leaving:
                     raise Interrupted("given up before it could end in order") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()
@@ -177,4 +177,4 @@ class Participant(ABC):
                 self._counts_anew = True  # as a coordinator that has lost its store does
                 await self._join()
                 self._out_of_sync = None
-                check_sound(self._newest_view(), self.place)
+                check_sound(self._newest_view(), self.peer_id)

@@ -114,7 +114,7 @@ class Patience:
         )
         return answer.until_s
 
-    def hear(self, src: int, tag: Tag, payload: Tensor) -> None:
+    def on_query(self, src: int, tag: Tag, payload: Tensor) -> None:
         now_s = asyncio.get_running_loop().time()
         if tag.phase == _ASKS:
             if (path := self._path_for(src, now_s)) is not None:

@@ -26,7 +26,7 @@ class ParticipantTransport(Transport, Protocol):
     def begin_letters(self) -> None:
         """Discard the letters from before this process joined again."""
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake the tasks that wait for letters, as a worker has joined or left."""
 
     async def settled(self) -> None:

@@ -27,10 +27,10 @@ from gossamer.comm.manifest import Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
     moments_of,
-    places_of,
     shared_tensors,
     state_scalars,
     state_tensors,
+    tensors_by_name,
     with_tensors,
 )
 from gossamer.comm.tags import Tag
@@ -104,7 +104,9 @@ def pack(
 def _sent_of(replica: Replica, state: MethodState) -> dict[str, Tensor]:
     """Return the tensors of replica and method state that are sent, by their names; not copies."""
     own = shared_tensors(state)
-    return places_of(replica, {n: t for n, t in own.items() if n not in state.equals_parameters})
+    return tensors_by_name(
+        replica, {n: t for n, t in own.items() if n not in state.equals_parameters}
+    )
 
 
 async def donate(ctx: Context, joiner: int, tag: Tag, donation: Donation) -> bool:
@@ -236,9 +238,9 @@ def _check_items(
 ) -> None:
     """Raise `PayloadCorrupt` where a header tells of another model than `places`."""
     known = {i.name: i for i in items if i.name not in places or i.writing != "zero"}
-    for name, place in places.items():
+    for name, peer_id in places.items():
         item = known.get(name)
-        if item is None or (item.shape, item.dtype) != (tuple(place.shape), place.dtype):
+        if item is None or (item.shape, item.dtype) != (tuple(peer_id.shape), peer_id.dtype):
             raise PayloadCorrupt(f"worker {donor} has another {name}: not of this model")
     if len(known) < len(items) or any(item.numel > largest for item in items):
         raise PayloadCorrupt(f"worker {donor} has a state that is larger than its model")

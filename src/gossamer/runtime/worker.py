@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
-from gossamer.membership.drain import is_dismissed
+from gossamer.membership.drain import is_drained
 from gossamer.membership.protocol import Entry, Role, View
 from gossamer.methods.base import Method
 from gossamer.migrations.states import split_residual
@@ -77,7 +77,7 @@ class Worker(Participant):
         there = {p.worker for p in peers if p.role == "worker" and p.phase in _TAKING_PART}
         before, self._cut_off = self._cut_off, tuple(peer for peer in unreached if peer in there)
         return [
-            f"worker {self.place} cannot reach worker {peer}: the run goes on around that link, or "
+            f"worker {self.peer_id} cannot reach worker {peer}: the run goes on around that link, or "
             f"without one of the two"
             for peer in self._cut_off
             if peer not in before
@@ -119,7 +119,7 @@ class Worker(Participant):
                 f"end"
             )
         exchanges, takes_part = self._ctx.exchanges, self._log.takes_part
-        unmixed = exchanges.failure(self.place, self._ctx.num_rounds, takes_part)
+        unmixed = exchanges.failure(self.peer_id, self._ctx.num_rounds, takes_part)
         self.drift = self._ctx.failure or unmixed
         self.mixing = exchanges.mixing(takes_part)
         await self._settle()
@@ -151,11 +151,11 @@ class Worker(Participant):
         index, view = state.rounds_completed, self._newest_view()
         # The rounds that it lacks would be trained alone. When the run goes on, it takes a state.
         is_left_behind = (
-            self.place in view.leaving
-            and view.running_workers() == (self.place,)
+            self.peer_id in view.leaving
+            and view.running_workers() == (self.peer_id,)
             and self._ctx.exchanges.is_failing
         )
-        is_due = self._saves_and_ends or is_left_behind or is_dismissed(view, self.place, index)
+        is_due = self._saves_and_ends or is_left_behind or is_drained(view, self.peer_id, index)
         return is_due and index < self._ctx.num_rounds
 
     async def _end_in_order(self, state: MethodState) -> Interrupted:
@@ -170,8 +170,8 @@ class Worker(Participant):
         """
         if self._out_of_sync is not None:
             raise self._out_of_sync
-        if self._log.is_gone(self.place):
-            raise OutOfSync(f"worker {self.place} was given up by the others")
+        if self._log.is_gone(self.peer_id):
+            raise OutOfSync(f"worker {self.peer_id} was given up by the others")
         await self._donor.at_boundary(ctx, state, self._newest_view)
 
     # -------------------------------------------------------------------------------- joining
@@ -205,8 +205,8 @@ class Worker(Participant):
     def _holds(self, entry: Entry) -> bool:
         """Return whether the coordinator's decision still stands."""
         view = self._newest_view()
-        is_to_stay = self._out_of_sync is None and self.place not in view.leaving
-        return is_to_stay and view.entry(self.place) == entry
+        is_to_stay = self._out_of_sync is None and self.peer_id not in view.leaving
+        return is_to_stay and view.entry(self.peer_id) == entry
 
     async def _while_it_holds(
         self, entry: Entry, work: Coroutine[Any, Any, MethodState | None]

@@ -31,7 +31,7 @@ Vectors = tuple[Tensor, Tensor, Tensor]  # parameters, buffers, counters
 
 
 @dataclass(eq=False)
-class Cut:
+class Boundary:
     """One boundary that some workers have passed and others have not."""
 
     round_index: int
@@ -40,7 +40,7 @@ class Cut:
     copies: dict[int, Vectors] = field(default_factory=dict)
 
 
-class Cuts:
+class Boundaries:
     """All boundaries of a run that some workers have still to pass.
 
     Args:
@@ -56,12 +56,12 @@ class Cuts:
         saved: Saved | None = None,
     ) -> None:
         self._run, self._ending = run, ending
-        self._open: dict[int, Cut] = {}
+        self._open: dict[int, Boundary] = {}
         self._losses: dict[int, list[float]] = {}  # by round
         self._records: dict[int, dict[str, list[float]]] = {}
         self._inner: dict[int, dict[int, Tensor]] = {}  # by round, worker: end of the inner phase
         self._snapshots = Snapshots(run, can_be_saved, self._content, self._restore, saved)
-        self.go_on, self.disturb = self._snapshots.go_on, self._snapshots.abandon
+        self.resume, self.disturb = self._snapshots.resume, self._snapshots.abandon
 
     def pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Take note of a worker at the boundary before round `state.rounds_completed`."""
@@ -83,7 +83,7 @@ class Cuts:
             self._losses.setdefault(index - 1, []).append(ctx.round_loss)
         if index not in self._open:
             measured = run.engine.real and run.measure.due(index, run.num_rounds)
-            self._open[index] = Cut(index, measured)
+            self._open[index] = Boundary(index, measured)
         self._open[index].passed_ns[ctx.worker] = run.loop.time_ns()
         return self._complete_if_all_passed(self._open[index])
 
@@ -102,7 +102,7 @@ class Cuts:
             if self._complete_if_all_passed(cut):
                 self._ending.complete(cut.round_index, written=False)
 
-    def _complete_if_all_passed(self, cut: Cut) -> bool:
+    def _complete_if_all_passed(self, cut: Boundary) -> bool:
         if self._expected(cut.round_index) - cut.passed_ns.keys():
             return False
         if not cut.passed_ns or self._open.pop(cut.round_index, None) is None:
@@ -125,7 +125,7 @@ class Cuts:
             if members.takes_part(worker, round_index)
         }
 
-    def _was_reported(self, cut: Cut) -> bool:
+    def _was_reported(self, cut: Boundary) -> bool:
         """Return whether all have gone back to this boundary, and done nothing before it."""
         has_trained = cut.round_index - 1 in self._losses
         return not has_trained and any(
@@ -133,7 +133,7 @@ class Cuts:
             for event in self._run.history
         )
 
-    def _report(self, cut: Cut) -> None:
+    def _report(self, cut: Boundary) -> None:
         index = cut.round_index
         if index == 0:
             return
@@ -151,7 +151,7 @@ class Cuts:
         fields |= {name: sum(values) / len(values) for name, values in sorted(records.items())}
         self._run.emit("round", fields)
 
-    def _measure(self, cut: Cut, inner: dict[int, Tensor]) -> None:
+    def _measure(self, cut: Boundary, inner: dict[int, Tensor]) -> None:
         vectors = [self._vectors(cut, worker) for worker in sorted(cut.passed_ns)]
         fields: dict[str, Any] = {
             "round": cut.round_index,
@@ -162,7 +162,7 @@ class Cuts:
             fields["consensus_l2_inner"] = l2_consensus([inner[w] for w in sorted(inner)])
         self._run.emit("measure", fields)
 
-    def _vectors(self, cut: Cut, worker: int) -> Vectors:
+    def _vectors(self, cut: Boundary, worker: int) -> Vectors:
         replica = self._run.replicas[worker]
         live = (replica.parameters, replica.buffers, replica.counters)
         return cut.copies.get(worker, live)
@@ -204,16 +204,18 @@ class Cuts:
         }
         for round_index, round_ in self._inner.items():
             tensors |= {f"inner.{round_index}.{worker}": v for worker, v in round_.items()}
-        cuts = [[c.round_index, c.measured, list(c.passed_ns.items())] for c in self._open.values()]
+        boundaries = [
+            [c.round_index, c.measured, list(c.passed_ns.items())] for c in self._open.values()
+        ]
         losses, records = list(self._losses.items()), list(self._records.items())
-        return {"cuts": cuts, "losses": losses, "records": records}, tensors
+        return {"cuts": boundaries, "losses": losses, "records": records}, tensors
 
     def _restore(self, content: Content) -> None:
         """Take over the open boundaries that `_content` returned."""
         plain, tensors = content
         self._losses, self._records = dict(plain["losses"]), dict(plain["records"])
         for round_index, measured, passed in plain["cuts"]:
-            cut = self._open[round_index] = Cut(round_index, measured, dict(passed))
+            cut = self._open[round_index] = Boundary(round_index, measured, dict(passed))
             for worker in cut.passed_ns if measured else ():
                 first, second, third = (
                     tensors[f"{round_index}.{worker}.{index}"].to(live.device)
@@ -221,7 +223,7 @@ class Cuts:
                 )
                 cut.copies[worker] = (first, second, third)
         for name in [name for name in tensors if name.startswith("inner.")]:
-            _, index, place = name.split(".")
-            self._inner.setdefault(int(index), {})[int(place)] = tensors[name].to(
-                self._run.replicas[int(place)].parameters.device
+            _, index, peer_id = name.split(".")
+            self._inner.setdefault(int(index), {})[int(peer_id)] = tensors[name].to(
+                self._run.replicas[int(peer_id)].parameters.device
             )

@@ -41,10 +41,10 @@ from gossamer.comm.state import (
     PROGRESS,
     below,
     moments_of,
-    places_of,
     progress_of,
     state_scalars,
     state_tensors,
+    tensors_by_name,
     with_tensors,
 )
 from gossamer.comm.tags import Tag
@@ -128,9 +128,9 @@ class CheckpointWriter:
         }
         here = run.in_method | {p for p in run.syncers if p not in run.syncer_absences}
         writer = cls(round_index, folder, run.loop.time_ns(), begun, here)
-        for place in range(len(run.replicas)):
-            if place not in here:
-                writer._save(run, place, run.syncer_states.get(place))
+        for peer_id in range(len(run.replicas)):
+            if peer_id not in here:
+                writer._save(run, peer_id, run.syncer_states.get(peer_id))
         return writer
 
     @property
@@ -152,36 +152,36 @@ class CheckpointWriter:
             shutil.rmtree(self._aside, ignore_errors=True)
             raise OSError(f"cannot write {path}: {error}") from None
 
-    def _save(self, run: RunState, place: int, state: MethodState | None) -> None:
-        replica, is_syncer = run.replicas[place], place in run.syncers
+    def _save(self, run: RunState, peer_id: int, state: MethodState | None) -> None:
+        replica, is_syncer = run.replicas[peer_id], peer_id in run.syncers
         named = {} if state is None else state_tensors(state)
-        letters, payloads = run.letters.boxes[place].content()
+        letters, payloads = run.letters.boxes[peer_id].content()
         tensors = {f"letters.{name}": payload for name, payload in payloads.items()}
-        own, kept = run.disks[place].content()
+        own, kept = run.disks[peer_id].content()
         tensors |= {f"disk.{name}": tensor for name, tensor in kept.items()}
         if is_syncer:  # its replica is as it was at the start
             tensors |= {f"state.{name}": tensor for name, tensor in named.items()}
         else:
-            tensors |= places_of(replica, named) | moments_of(replica)
-        self._write(_name_of(place, is_syncer=is_syncer), tensors)
-        absence = (run.syncer_absences if is_syncer else run.absences).get(place)
-        self.places[place] = {
+            tensors |= tensors_by_name(replica, named) | moments_of(replica)
+        self._write(_name_of(peer_id, is_syncer=is_syncer), tensors)
+        absence = (run.syncer_absences if is_syncer else run.absences).get(peer_id)
+        self.places[peer_id] = {
             "syncer": is_syncer,
             "time_ns": run.loop.time_ns(),
             "state": None if state is None else state_scalars(state),
             "absence": None if absence is None else dataclasses.asdict(absence),
             "letters": letters,
             "disk": own,
-            "stats": dataclasses.asdict(run.stats[place]),
-            "chain": run.trace.chain(place),
+            "stats": dataclasses.asdict(run.stats[peer_id]),
+            "chain": run.trace.chain(peer_id),
             **progress_of(replica),
         }
 
-    def add(self, run: RunState, place: int, state: MethodState) -> None:
+    def add(self, run: RunState, peer_id: int, state: MethodState) -> None:
         """Save a worker as it passes its boundary, or a syncer after a merge."""
-        self._save(run, place, state)
-        self.ledger += [e for e in run.ledger.entries() if e.sender == place and e.kind != "join"]
-        run.letters.mark_saved(place)
+        self._save(run, peer_id, state)
+        self.ledger += [e for e in run.ledger.entries() if e.sender == peer_id and e.kind != "join"]
+        run.letters.mark_saved(peer_id)
 
     @property
     def is_complete(self) -> bool:
@@ -206,7 +206,7 @@ class CheckpointWriter:
             "round": self.round_index,
             "time_ns": self.begun_ns,
             "begun": self.begun,
-            "places": {str(place): saved for place, saved in sorted(self.places.items())},
+            "places": {str(peer_id): saved for peer_id, saved in sorted(self.places.items())},
             "letters": letters,
             "later": run.post.take_log(self.round_index),
             "history": run.history,
@@ -219,8 +219,8 @@ class CheckpointWriter:
         run.emit("checkpoint", {"round": self.round_index, "path": str(self.folder)})
 
 
-def _name_of(place: int, *, is_syncer: bool) -> str:
-    return f"{'syncer' if is_syncer else 'worker'}-{place:03d}"
+def _name_of(peer_id: int, *, is_syncer: bool) -> str:
+    return f"{'syncer' if is_syncer else 'worker'}-{peer_id:03d}"
 
 
 def _rotate(newest: Path) -> None:
@@ -367,9 +367,9 @@ def _read(path: Path) -> dict[str, Tensor]:
     return dict(StoredTensors(path))
 
 
-def _load_place(folder: Path, document: dict[str, Any], place: str) -> SavedPlace:
-    saved = document["places"][place]
-    name = _name_of(int(place), is_syncer=saved["syncer"])
+def _load_place(folder: Path, document: dict[str, Any], peer_id: str) -> SavedPlace:
+    saved = document["places"][peer_id]
+    name = _name_of(int(peer_id), is_syncer=saved["syncer"])
     tensors: Mapping[str, Tensor] = StoredTensors(folder / f"{name}.safetensors")  # read when used
     if is_unsealed(document):
         saved, tensors = upgrade_place(document, saved, dict(tensors))

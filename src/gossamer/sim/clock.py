@@ -443,15 +443,15 @@ async def _close(generator: AsyncGenerator[Any, Any]) -> None:
 def _where(task: asyncio.Task[Any]) -> str:
     """The task's name, the coroutines that it is inside of, and the line where it waits."""
     names: list[str] = []
-    place, inner = "", cast("Any", task.get_coro())
+    peer_id, inner = "", cast("Any", task.get_coro())
     while inner is not None:
         frame = getattr(inner, "cr_frame", None) or getattr(inner, "gi_frame", None)
         if frame is None:
             break
         names.append(getattr(inner, "__qualname__", "?").removesuffix(".<locals>"))
-        place = f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        peer_id = f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
         inner = getattr(inner, "cr_await", None) or getattr(inner, "gi_yieldfrom", None)
-    return f"{task.get_name()}: {' > '.join(names) or 'ended'} ({place})"
+    return f"{task.get_name()}: {' > '.join(names) or 'ended'} ({peer_id})"
 
 
 async def sleep_until_ns(when_ns: int) -> None:

@@ -132,13 +132,15 @@ class ComputeModel:
         base_ns = self._step_ns[worker]
         if not self._is_random:
             return base_ns
-        block, place = divmod(step, _STEPS_PER_BLOCK)
+        block, peer_id = divmod(step, _STEPS_PER_BLOCK)
         if self.timing.jitter > 0:
-            normal = _STANDARD_NORMAL.inv_cdf(_uniforms(self._seed, "jitter", worker, block)[place])
+            normal = _STANDARD_NORMAL.inv_cdf(
+                _uniforms(self._seed, "jitter", worker, block)[peer_id]
+            )
             factor = math.exp(self._log_mean + self._log_deviation * normal)
             base_ns = max(1, round(base_ns * factor))
         if self.timing.stall_probability > 0:
-            draw = _uniforms(self._seed, "stall", worker, block)[place]
+            draw = _uniforms(self._seed, "stall", worker, block)[peer_id]
             if draw < self.timing.stall_probability:
                 base_ns += self._stall_ns
         return base_ns

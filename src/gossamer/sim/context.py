@@ -8,38 +8,38 @@ from gossamer.comm.context import MethodState, Outgoing
 from gossamer.membership.member_log import MemberLog
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer
 
 
 def new_context(
     run: RunState,
-    cuts: Cuts,
-    place: int,
+    boundaries: Boundaries,
+    peer_id: int,
     *,
     members: Callable[[], MemberLog],
     boundary: Callable[[WorkerContext, MethodState], Awaitable[None]],
     report: Callable[[], None] = lambda: None,
 ) -> WorkerContext:
     """Return a context for the worker or syncer at `place`; the rest as in `WorkerContext`."""
-    replica, is_worker = run.replicas[place], place not in run.syncers
+    replica, is_worker = run.replicas[peer_id], peer_id not in run.syncers
     return WorkerContext(
-        worker=place,
+        worker=peer_id,
         num_workers=run.num_workers,
         num_rounds=run.num_rounds,
         seed=run.seed,
         deadline_s=run.deadline_s,
         replica=replica,
-        trainer=SimTrainer(run, cuts, replica),
-        carrier=run.carriers[place],
+        trainer=SimTrainer(run, boundaries, replica),
+        endpoint=run.endpoints[peer_id],
         members=members,
         boundary=boundary,
-        progress=run.stats[place],
+        progress=run.stats[peer_id],
         ledger=run.ledger,
         report=report,
         warn=lambda message: run.emit("warning", {"message": message}),
-        recorded=cuts.record if is_worker else _ignore,
+        recorded=boundaries.record if is_worker else _ignore,
         num_syncers=run.method.num_syncers,
         connected=run.connected,
         present_syncers=lambda: tuple(s for s in run.syncers if s not in run.syncer_absences),
@@ -51,19 +51,19 @@ def new_context(
 
 
 def patience_of(
-    run: RunState, place: int, is_working: Callable[[], bool], warn: Callable[[str, str], None]
+    run: RunState, peer_id: int, is_working: Callable[[], bool], warn: Callable[[str, str], None]
 ) -> Patience:
     """Return a new `Patience` of the worker at `place`, which hears its queries from now on."""
 
     def send(message: Outgoing) -> None:
         now_ns = run.loop.time_ns()
-        if run.plan.hangs[place].covered_until(now_ns) <= now_ns:  # it is not frozen
-            run.post.send(place, message, 0)  # with no bytes, so that no transfer takes longer
+        if run.plan.hangs[peer_id].covered_until(now_ns) <= now_ns:  # it is not frozen
+            run.post.send(peer_id, message, 0)  # with no bytes, so that no transfer takes longer
 
     patience = Patience(
-        place, run.deadline_s, run.stats[place], send=send, is_working=is_working, warn=warn
+        peer_id, run.deadline_s, run.stats[peer_id], send=send, is_working=is_working, warn=warn
     )
-    run.post.boxes[place].extender = patience
+    run.post.boxes[peer_id].extender = patience
     return patience
 
 

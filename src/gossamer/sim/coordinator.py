@@ -20,13 +20,13 @@ from typing import Any, Protocol, TypeVar
 
 from gossamer.errors import OutOfSync
 from gossamer.membership import persistence as stored
-from gossamer.membership.drain import dismiss
+from gossamer.membership.drain import drain
 from gossamer.membership.protocol import Report, View, WatchRequest
 from gossamer.membership.records import SPOILT, next_expiry
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import view_of
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns
 from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState
@@ -39,7 +39,7 @@ _RETRY_NS = to_ns(1.0)  # after a refusal that may pass
 class Connected(Protocol):
     """A worker's process, as the coordinator has a connection to it."""
 
-    place: int
+    peer_id: int
     incarnation: int
 
     def watch(self) -> WatchRequest:
@@ -54,15 +54,15 @@ class Connected(Protocol):
     def apply(self, view: View) -> None:
         """Take over a newer view of the run."""
 
-    def given_up(self, error: OutOfSync, incarnation: int) -> None:
+    def on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Learn that the others have given this incarnation up."""
 
 
-class Office:
+class SimCoordinator:
     """The coordinator of a simulated run."""
 
-    def __init__(self, run: RunState, cuts: Cuts, ending: Ending) -> None:
-        self._run, self._cuts, self._ending = run, cuts, ending
+    def __init__(self, run: RunState, boundaries: Boundaries, ending: Ending) -> None:
+        self._run, self._boundaries, self._ending = run, boundaries, ending
         self._loop, self._plan, membership = run.loop, run.plan, run.membership
         self.view = view_of(membership)  # the newest that was sent
         self._latency_ns = max(1, to_ns(run.settings.network.latency))
@@ -89,7 +89,7 @@ class Office:
         seats = [seat for seat in self._run.membership.seats if seat.alive]
         is_busy = self._is_away or self._sending or self._views_under_way
         is_busy = is_busy or bool(self._untold() or self._to_dismiss)
-        is_busy = is_busy or any(self._is_quiet(place) for place in self._here)
+        is_busy = is_busy or any(self._is_quiet(peer_id) for peer_id in self._here)
         return not is_busy and all(seat.attached and seat.phase == "running" for seat in seats)
 
     # ------------------------------------------------------------------------------ its own life
@@ -108,7 +108,7 @@ class Office:
         """Return the time of an event, and note that reachable workers have reported until then."""
         now_s, deadline_s = self._loop.time(), self._run.membership.plan.deadline_s
         recent_ns = to_ns(now_s - deadline_s / 4)
-        if any(self._plan.in_reach_at(place, recent_ns) == recent_ns for place in self._here):
+        if any(self._plan.in_reach_at(peer_id, recent_ns) == recent_ns for peer_id in self._here):
             self._run.membership.heard_until(recent_ns / 1e9)
         return now_s
 
@@ -121,7 +121,7 @@ class Office:
             return
         self._untold()
         self._store = stored.dump(self._run.membership)
-        self._cuts.disturb()
+        self._boundaries.disturb()
         self._loop.call_at_ns(self._plan.coordinator.covered_until(now_ns), self._return)
 
     def _return(self) -> None:
@@ -144,14 +144,14 @@ class Office:
             if seat.role == "syncer":  # they have no connection that could be lost
                 seat.attached, seat.settling, seat.suspicion = True, False, None
         for process in list(self._here.values()):
-            self._to_coordinator(process.place, self._attach, process)
+            self._to_coordinator(process.peer_id, self._attach, process)
         self.commit()
 
     def _untold(self) -> list[Connected]:
         """Return the processes that have finished, and wait until the coordinator knows."""
         seats = self._run.membership.seats
         told = {seat.worker for seat in seats if seat.phase == "finished"}
-        self._finished = [p for p in self._finished if p.place in self._run.finished - told]
+        self._finished = [p for p in self._finished if p.peer_id in self._run.finished - told]
         return self._finished
 
     def _dismiss(self, worker: int) -> None:
@@ -159,7 +159,7 @@ class Office:
         self._to_dismiss.discard(worker)
         try:
             if not self._is_away:
-                dismiss(self._run.membership, worker)
+                drain(self._run.membership, worker)
                 self.commit()
                 return
         except EventRefused as refused:
@@ -172,10 +172,10 @@ class Office:
 
     def opened(self, process: Connected) -> None:
         """Note that a process is connected, now and whenever it can be reached."""
-        place, now_ns = process.place, self._loop.time_ns()
-        self._here[place] = process
+        peer_id, now_ns = process.peer_id, self._loop.time_ns()
+        self._here[peer_id] = process
         since_ns = now_ns - self._keepalive_ns
-        while (since_ns := self._plan.next_quiet(place, since_ns) or now_ns) < now_ns:
+        while (since_ns := self._plan.next_quiet(peer_id, since_ns) or now_ns) < now_ns:
             # It was quiet already when the run was saved.
             self._loop.call_weakly_at_ns(since_ns + self._keepalive_ns, self._lose_touch, process)
         self._mind(process)
@@ -183,88 +183,90 @@ class Office:
 
     def closed(self, process: Connected) -> None:
         """Note that a process has ended, and with it its connection."""
-        if self._here.get(process.place) is process:
-            del self._here[process.place]
-            if process.place in self._run.finished:
+        if self._here.get(process.peer_id) is process:
+            del self._here[process.peer_id]
+            if process.peer_id in self._run.finished:
                 self._finished.append(process)
-            self._to_coordinator(process.place, self._detach, process.place, process.incarnation)
+            self._to_coordinator(
+                process.peer_id, self._detach, process.peer_id, process.incarnation
+            )
 
     def forget(self, process: Connected) -> None:
         """Send nothing more to a process that has lost its place, until it has one again."""
-        if self._here.get(process.place) is process:
-            del self._here[process.place]
+        if self._here.get(process.peer_id) is process:
+            del self._here[process.peer_id]
 
-    def _detach(self, place: int, incarnation: int) -> None:
+    def _detach(self, peer_id: int, incarnation: int) -> None:
         if not self._is_away:
-            self._run.membership.detach(place, incarnation, self._event_s())
+            self._run.membership.detach(peer_id, incarnation, self._event_s())
             self.commit()
 
-    def _is_quiet(self, place: int) -> bool:
+    def _is_quiet(self, peer_id: int) -> bool:
         """Return whether a process is frozen or cut off now."""
         now_ns = self._loop.time_ns()
-        return self._plan.in_reach_at(place, now_ns) > now_ns
+        return self._plan.in_reach_at(peer_id, now_ns) > now_ns
 
     def _mind(self, process: Connected) -> None:
         """Set a timer for the next time that the process freezes or is cut off."""
-        start_ns = self._plan.next_quiet(process.place, self._loop.time_ns())
+        start_ns = self._plan.next_quiet(process.peer_id, self._loop.time_ns())
         if start_ns is not None:
             self._loop.call_weakly_at_ns(start_ns, self._goes_quiet, process)
 
     def _goes_quiet(self, process: Connected) -> None:
         """Take the last report of a process that is frozen or cut off from now on."""
-        if self._here.get(process.place) is not process:
+        if self._here.get(process.peer_id) is not process:
             return
         self._hear(process)
-        self._cuts.disturb()
+        self._boundaries.disturb()
         now_ns = self._loop.time_ns()
         self._loop.call_weakly_at_ns(now_ns + self._keepalive_ns, self._lose_touch, process)
         self._mind(process)
 
     def _mind_training(self, process: Connected) -> None:
         """Set a timer for the next time that the process's training hangs."""
-        window = self._plan.stuck[process.place].next_start(self._loop.time_ns())
+        window = self._plan.stuck[process.peer_id].next_start(self._loop.time_ns())
         if window is not None:
             self._loop.call_weakly_at_ns(window.start_ns, self._gets_stuck, process)
 
     def _gets_stuck(self, process: Connected) -> None:
         """Take the last report of progress before training hangs."""
-        if self._here.get(process.place) is process:
+        if self._here.get(process.peer_id) is process:
             self._hear(process)
             self._mind_training(process)
 
     def _lose_touch(self, process: Connected) -> None:
         """Drop a connection that was silent for the keepalive, until the process is back."""
-        if self._here.get(process.place) is process and self._is_quiet(process.place):
-            self._detach(process.place, process.incarnation)
-            back_ns = self._plan.in_reach_at(process.place, self._loop.time_ns())
-            self._loop.call_at_ns(back_ns, self._to_coordinator, process.place, self._attach,
+        if self._here.get(process.peer_id) is process and self._is_quiet(process.peer_id):
+            self._detach(process.peer_id, process.incarnation)
+            back_ns = self._plan.in_reach_at(process.peer_id, self._loop.time_ns())
+            self._loop.call_at_ns(back_ns, self._to_coordinator, process.peer_id, self._attach,
                                   process)  # fmt: skip
 
     def _attach(self, process: Connected) -> None:
-        if self._here.get(process.place) is not process:
+        if self._here.get(process.peer_id) is not process:
             return
         try:
             self._run.membership.attach(process.watch(), self._event_s())
         except EventRefused as refused:
-            self._after(process.place, process.given_up, OutOfSync(str(refused)),
+            self._after(process.peer_id, process.on_evicted, OutOfSync(str(refused)),
                         process.incarnation)  # fmt: skip
         self.commit()
 
     # -------------------------------------------------------------------------------- messages
 
-    def _after(self, place: int, action: Callable[..., object], *args: Any) -> None:
+    def _after(self, peer_id: int, action: Callable[..., object], *args: Any) -> None:
         """Call `action` when a message to a place has arrived."""
-        at_ns = self._plan.in_reach_at(place, self._loop.time_ns() + self._latency_ns)
+        at_ns = self._plan.in_reach_at(peer_id, self._loop.time_ns() + self._latency_ns)
         self._loop.call_at_ns(at_ns, action, *args)
 
-    def _to_coordinator(self, place: int, action: Callable[..., object], *args: Any) -> None:
+    def _to_coordinator(self, peer_id: int, action: Callable[..., object], *args: Any) -> None:
         """Call `action` when a message from a place has arrived, and the coordinator is there."""
-        at_ns = self._plan.in_reach_at(place, self._loop.time_ns() + self._latency_ns)
+        at_ns = self._plan.in_reach_at(peer_id, self._loop.time_ns() + self._latency_ns)
         while (back_ns := self._plan.coordinator.covered_until(at_ns)) > at_ns:
-            at_ns = self._plan.in_reach_at(place, back_ns + self._latency_ns)
+            at_ns = self._plan.in_reach_at(peer_id, back_ns + self._latency_ns)
         self._loop.call_at_ns(at_ns, action, *args)
 
-    def tell(self, process: Connected, event: Callable[[float], object]) -> None:
+    def send_event(self, process: Connected, event: Callable[[float], object]) -> None:
         """Send the coordinator an event, which takes the time when it arrives."""
         incarnation = process.incarnation
 
@@ -272,37 +274,39 @@ class Office:
             try:
                 event(self._event_s())
             except EventRefused as refused:
-                self._after(process.place, process.given_up, OutOfSync(str(refused)), incarnation)
+                self._after(
+                    process.peer_id, process.on_evicted, OutOfSync(str(refused)), incarnation
+                )
             self.commit()
 
-        self._to_coordinator(process.place, arrive)
+        self._to_coordinator(process.peer_id, arrive)
 
     def finish(self, process: Connected, event: Callable[[float], object]) -> None:
         """Tell the coordinator that a worker has finished; its result counts unless refused."""
-        self._run.finished.add(process.place)
-        self._run.finishing.add(process.place)
-        self.tell(process, lambda now_s: self._results.update({process.place: event}))
+        self._run.finished.add(process.peer_id)
+        self._run.finishing.add(process.peer_id)
+        self.send_event(process, lambda now_s: self._results.update({process.peer_id: event}))
 
     def _judge_results(self) -> None:
         """Apply the events of `finish`; those that are not decided yet stay for the next time."""
-        for place, event in list(self._results.items()):
+        for peer_id, event in list(self._results.items()):
             try:
                 event(self._event_s())
             except EventRefused as refused:
                 if refused.code == UNDECIDED:
                     continue
                 if refused.code == SUPERSEDED:
-                    self._run.finished.remove(place)
-            self._run.finishing.remove(place)
-            del self._results[place]
+                    self._run.finished.remove(peer_id)
+            self._run.finishing.remove(peer_id)
+            del self._results[peer_id]
             self._judge_results()  # it may have decided an earlier one
             return
 
-    async def ask(self, place: int, event: Callable[[float], R]) -> R:
+    async def ask(self, peer_id: int, event: Callable[[float], R]) -> R:
         """Send the coordinator an event, again where it is refused for now; its result."""
         while True:
             answer: asyncio.Future[tuple[R] | None] = self._loop.create_future()
-            self._to_coordinator(place, self._answer, place, event, answer)
+            self._to_coordinator(peer_id, self._answer, peer_id, event, answer)
             result = await answer
             if result is not None:
                 return result[0]
@@ -311,17 +315,17 @@ class Office:
             await waiting
 
     def _answer(
-        self, place: int, event: Callable[[float], R], answer: asyncio.Future[tuple[R] | None]
+        self, peer_id: int, event: Callable[[float], R], answer: asyncio.Future[tuple[R] | None]
     ) -> None:
         try:
             result: tuple[R] | None = (event(self._event_s()),)
         except EventRefused as refused:
             if refused.permanent:
-                self._after(place, _fail, answer, OutOfSync(str(refused)))
+                self._after(peer_id, _fail, answer, OutOfSync(str(refused)))
                 return
             result = None
         self.commit()
-        self._after(place, _resolve, answer, result)
+        self._after(peer_id, _resolve, answer, result)
 
     def commit(self) -> None:
         """Send the processes what has changed, and dial those that the membership suspects."""
@@ -342,11 +346,11 @@ class Office:
         """Tell the run's listeners and its open boundaries what the membership has decided."""
         now_s = self._loop.time()
         if kind in ("lost", "joined"):
-            self._run.tell_syncers()
+            self._run.notify_syncers()
         if kind == "lost":
             loss = {name: fields[name] for name in ("worker", "cause", "reason")}
             self._run.report_loss({**loss, "time_s": now_s})
-            self._cuts.disturb()
+            self._boundaries.disturb()
         elif kind == "joined" and fields["donor"] is not None:
             joined = {name: fields[name] for name in ("worker", "donor", "round")}
             self._run.emit("joined", {**joined, "time_s": now_s})
@@ -356,7 +360,7 @@ class Office:
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
             self._run.emit("warning", {"message": fields["message"]})
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to
-            self._cuts.members_changed()
+            self._boundaries.members_changed()
 
     def _send_view(self) -> None:
         """Send the newest view to all connected processes."""
@@ -364,17 +368,17 @@ class Office:
         self.view = view_of(self._run.membership)
         for process in list(self._here.values()):
             self._views_under_way += 1
-            self._after(process.place, self._deliver, process, self.view)
+            self._after(process.peer_id, self._deliver, process, self.view)
 
     def _deliver(self, process: Connected, view: View) -> None:
         self._views_under_way -= 1
-        if self._here.get(process.place) is not process:
+        if self._here.get(process.peer_id) is not process:
             return
-        place, seats = process.place, self._run.membership.seats
-        seat = seats[place] if place < len(seats) else None  # it may have lost its store
+        peer_id, seats = process.peer_id, self._run.membership.seats
+        seat = seats[peer_id] if peer_id < len(seats) else None  # it may have lost its store
         if seat and seat.incarnation == process.incarnation and seat.phase == "lost":
-            reason = f"worker {place} was given up: {seat.reason}"
-            process.given_up(OutOfSync(reason), process.incarnation)
+            reason = f"worker {peer_id} was given up: {seat.reason}"
+            process.on_evicted(OutOfSync(reason), process.incarnation)
         else:
             process.apply(view)
 
@@ -428,7 +432,7 @@ class Office:
         if self._is_away:
             return
         for process in (*self._here.values(), *self._untold()):
-            if not self._is_quiet(process.place):
+            if not self._is_quiet(process.peer_id):
                 self._hear(process)
         resuming = self._run.in_method - self._run.processes  # each continues from its own boundary
         for seat in self._run.membership.seats:
@@ -449,7 +453,7 @@ class Office:
     def report(self, process: Connected) -> None:
         """Send the report of a process that has passed a boundary."""
         report: Report = process.report()
-        self.tell(process, lambda now_s: self._run.membership.report(report, now_s))
+        self.send_event(process, lambda now_s: self._run.membership.report(report, now_s))
 
 
 def _resolve(answer: asyncio.Future[Any], result: object) -> None:

@@ -15,11 +15,11 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     below,
     moments_of,
-    places_of,
     progress_of,
     put_back,
     state_scalars,
     state_tensors,
+    tensors_by_name,
     with_tensors,
 )
 from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
@@ -40,7 +40,7 @@ class OwnCheckpoint:
     @classmethod
     def of(cls, replica: Replica, state: MethodState, generation: int) -> OwnCheckpoint:
         """Copy a worker's state."""
-        tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
+        tensors = tensors_by_name(replica, state_tensors(state)) | moments_of(replica)
         return cls(
             generation,
             {name: host_copy(tensor) for name, tensor in tensors.items()},

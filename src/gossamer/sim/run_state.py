@@ -11,13 +11,13 @@ import torch
 
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.ledger import Ledger
-from gossamer.comm.state import places_of, progress_of, put_back
+from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import Plan
+from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
 from gossamer.runtime.progress import Progress
@@ -30,8 +30,8 @@ from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.links import Network, SimNetwork
-from gossamer.sim.network.messages import Post
-from gossamer.sim.network.transport import SimCarrier
+from gossamer.sim.network.messages import SimMessages
+from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
 from gossamer.utils.seeding import derive_seed
@@ -60,7 +60,7 @@ class Lifetime(Progress):
             self.alive_since_ns = None
 
 
-def count_places(method: Method, num_workers: int, faults: Faults) -> int:
+def count_peers(method: Method, num_workers: int, faults: Faults) -> int:
     """Return how many places a run has. Raises `ConfigError` where its workers cannot be more."""
     newcomers = len(faults.join_times)
     if newcomers and not method.takes_newcomers:
@@ -127,7 +127,7 @@ class RunState:
         self.seed, self.header, self.next_look = settings.seed, header, next_look
         # Abstract to the type checker alone: sockets and signals have no place in virtual time.
         self.loop = VirtualLoop(start_ns)  # type: ignore[abstract]
-        places = count_places(self.method, self.num_workers, settings.faults)
+        places = count_peers(self.method, self.num_workers, settings.faults)
         self.plan = FaultPlan(settings.faults, places, self.seed, num_training=self.num_workers)
         self.network = SimNetwork(
             self.loop, settings.network, places, self.plan, self.seed,
@@ -135,22 +135,22 @@ class RunState:
         )  # fmt: skip
         self.compute = ComputeModel(settings.timing, self.plan, self.num_workers, self.seed)
         self.ledger, self.trace = Ledger(), Trace(places, header, self.loop.time_ns)
-        self.post = Post(self.loop, self.network, places)
+        self.post = SimMessages(self.loop, self.network, places)
         self.letters = SimLetters(self.network, places, self.post.is_alive)
-        self.carriers = [
-            SimCarrier(
-                self.post, self.letters, place,
+        self.endpoints = [
+            SimEndpoint(
+                self.post, self.letters, peer_id,
                 weigh=self._weigh, note=self.trace.note, thaw=self.thaw,
             )
-            for place in range(places)
+            for peer_id in range(places)
         ]  # fmt: skip
         rows, self.replicas = engine.new_replicas(places)
         planned = self.num_workers + self.method.num_syncers
         self.syncers = tuple(range(self.num_workers, planned))
         self.newcomers = tuple(range(planned, places))
         self.workers = (*range(self.num_workers), *self.newcomers)
-        for place in self.newcomers:
-            self.post.kill(place)  # nobody is there yet
+        for peer_id in self.newcomers:
+            self.post.kill(peer_id)  # nobody is there yet
         self.rows = rows if self.newcomers else rows[: self.num_workers]
         self.stats = [Lifetime() for _ in range(places)]
         every = settings.checkpoint_every or 0 if settings.faults.has_crashes else 0
@@ -173,7 +173,7 @@ class RunState:
 
     def _new_membership(self, members: dict[str, Any] | None) -> Membership:
         founding = self.settings.founding
-        plan = Plan(
+        plan = RunSpec(
             num_workers=self.num_workers,
             num_rounds=self.num_rounds,
             deadline_s=self.deadline_s,
@@ -197,10 +197,10 @@ class RunState:
         width = 1 if is_encoded else self._bytes_per_value or payload.element_size()
         return round(payload.numel() * self._scale) * width + 8 * len(message.note or ())
 
-    async def thaw(self, place: int) -> None:
+    async def thaw(self, peer_id: int) -> None:
         """Wait until a process is not frozen: only then it goes on with what has come."""
         now_ns = self.loop.time_ns()
-        until_ns = self.plan.hangs[place].covered_until(now_ns)
+        until_ns = self.plan.hangs[peer_id].covered_until(now_ns)
         if until_ns > now_ns:
             await sleep_until_ns(until_ns)
 
@@ -214,7 +214,7 @@ class RunState:
     def start_afresh(self, worker: int) -> None:
         """Give a worker the parameters from before the first round."""
         _, (fresh,) = self.engine.new_replicas(1)
-        put_back(self.replicas[worker], places_of(fresh, {}), progress_of(fresh))
+        put_back(self.replicas[worker], tensors_by_name(fresh, {}), progress_of(fresh))
 
     def entered(self, worker: int) -> None:
         """A worker has a state, and its method runs from now on."""
@@ -222,7 +222,7 @@ class RunState:
         if stats.alive_since_ns is None:
             stats.alive_since_ns = self.loop.time_ns()
         self.in_method.add(worker)
-        self.tell_syncers()
+        self.notify_syncers()
 
     def connected(self) -> tuple[int, ...]:
         """Return the workers that take part as far as the membership knows, too; sorted.
@@ -232,10 +232,10 @@ class RunState:
         seats = self.membership.seats
         return tuple(w for w in sorted(self.in_method) if seats[w].phase == "running")
 
-    def tell_syncers(self) -> None:
+    def notify_syncers(self) -> None:
         """Wake the syncers, as a worker has joined or left."""
-        for place in self.syncers:
-            self.letters.boxes[place].tell()
+        for peer_id in self.syncers:
+            self.letters.boxes[peer_id].notify()
 
     def _derived_deadline(self) -> float:
         """Return three times a round on the slowest worker and link, and a minute.

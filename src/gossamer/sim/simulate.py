@@ -24,7 +24,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
 from gossamer.sim.network.links import Network
-from gossamer.sim.run_state import RunState, WorldSettings, count_places
+from gossamer.sim.run_state import RunState, WorldSettings, count_peers
 from gossamer.sim.world import World
 from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass
@@ -282,7 +282,7 @@ def _check(settings: WorldSettings, numerics: str, *, resumes: bool) -> None:
 
 
 def _num_places(settings: WorldSettings) -> int:
-    return count_places(settings.method, settings.num_workers, settings.faults)
+    return count_peers(settings.method, settings.num_workers, settings.faults)
 
 
 def _header(

@@ -44,12 +44,12 @@ class Snapshots:
         """Return whether a process of a resumed run is still to come to where it was saved."""
         return bool(self._absent)
 
-    def go_on(self, place: int) -> None:
+    def resume(self, peer_id: int) -> None:
         """A process is where it was saved: it has the letters that it had."""
         assert self._saved is not None
-        mine = self._saved.places[place]
-        self._run.letters.boxes[place].refill(mine.letters, below("letters.", mine.tensors))
-        self._absent.remove(place)
+        mine = self._saved.places[peer_id]
+        self._run.letters.boxes[peer_id].refill(mine.letters, below("letters.", mine.tensors))
+        self._absent.remove(peer_id)
         if not self._absent:
             self._restore(self._saved.observed)
             self._saved = None
@@ -65,7 +65,7 @@ class Snapshots:
             self._open[index] = CheckpointWriter.begin(run, index)
         return self.save(worker, state)
 
-    def save(self, place: int, state: MethodState) -> int | None:
+    def save(self, peer_id: int, state: MethodState) -> int | None:
         """Save a process that is at a point where it can be.
 
         Returns the round with which a checkpoint began that is complete by this.
@@ -73,8 +73,8 @@ class Snapshots:
         run = self._run
         for index, writer in self._open.items():
             is_due = index == state.rounds_completed or bool(run.syncers)
-            if is_due and place in writer.here and place not in writer.places:
-                writer.add(run, place, state)
+            if is_due and peer_id in writer.here and peer_id not in writer.places:
+                writer.add(run, peer_id, state)
                 if writer.is_complete:
                     del self._open[index]
                     writer.commit(run, self._observed())

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from gossamer.comm.state import settle
 from gossamer.errors import RunFailed
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedPlace
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
 from gossamer.sim.context import new_context
@@ -25,8 +25,8 @@ T = TypeVar("T")
 class Syncers:
     """All syncers of a run, at the places after the workers'."""
 
-    def __init__(self, run: RunState, cuts: Cuts) -> None:
-        self._run, self._cuts = run, cuts
+    def __init__(self, run: RunState, boundaries: Boundaries) -> None:
+        self._run, self._boundaries = run, boundaries
         self._going_on: dict[int, int] = {}  # places of a resumed run: when each was saved
 
     def start(self) -> list[asyncio.Task[None]]:
@@ -34,67 +34,71 @@ class Syncers:
         loop = self._run.loop
         return [loop.create_task(self._live(p), name=f"syncer-{p}") for p in self._run.syncers]
 
-    def restore(self, place: int, saved: SavedPlace) -> None:
+    def restore(self, peer_id: int, saved: SavedPlace) -> None:
         """Put one back as it was, or away."""
         run = self._run
-        blank = run.method.init_syncer(run.replicas[place], run.num_workers)
-        run.syncer_states[place] = saved.state(type(blank))
+        blank = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
+        run.syncer_states[peer_id] = saved.state(type(blank))
         if saved.absence is None:
-            self._going_on[place] = saved.time_ns
+            self._going_on[peer_id] = saved.time_ns
         else:
-            run.syncer_absences[place] = saved.absence
+            run.syncer_absences[peer_id] = saved.absence
 
-    async def _live(self, place: int) -> None:
+    async def _live(self, peer_id: int) -> None:
         run = self._run
-        if place not in run.syncer_states:
-            state = run.method.init_syncer(run.replicas[place], run.num_workers)
-            run.syncer_states[place] = state
+        if peer_id not in run.syncer_states:
+            state = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
+            run.syncer_states[peer_id] = state
         while True:
-            absence = run.syncer_absences.get(place)
+            absence = run.syncer_absences.get(peer_id)
             if absence is not None:
                 if absence.return_ns is None:
                     return
                 await sleep_until_ns(absence.return_ns)
-                self._cuts.disturb()
-                del run.syncer_absences[place]
-                run.post.revive(place)
+                self._boundaries.disturb()
+                del run.syncer_absences[peer_id]
+                run.post.revive(peer_id)
                 for box in run.letters.boxes:
-                    box.count_anew(place)
-                    box.tell()
-            crash = await self._run_process(place)
-            self._cuts.disturb()
-            run.syncer_absences[place] = Absence(crash.return_ns, "crashed")
-            run.post.kill(place)
-            run.letters.gone(place)
+                    box.count_anew(peer_id)
+                    box.notify()
+            crash = await self._run_process(peer_id)
+            self._boundaries.disturb()
+            run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
+            run.post.kill(peer_id)
+            run.letters.gone(peer_id)
             reason = {"cause": "crash", "reason": "the syncer crashed"}
-            run.report_loss({"worker": place, "time_s": run.loop.time(), **reason})
+            run.report_loss({"worker": peer_id, "time_s": run.loop.time(), **reason})
 
-    async def _run_process(self, place: int) -> Crash:
+    async def _run_process(self, peer_id: int) -> Crash:
         """Run a syncer's process until it crashes, and return that crash."""
         run = self._run
         ctx = new_context(
-            run, self._cuts, place, members=lambda: run.membership.log, boundary=self._cuts.keep
+            run,
+            self._boundaries,
+            peer_id,
+            members=lambda: run.membership.log,
+            boundary=self._boundaries.keep,
         )
-        if place in self._going_on:
-            await sleep_until_ns(self._going_on.pop(place))
+        if peer_id in self._going_on:
+            await sleep_until_ns(self._going_on.pop(peer_id))
             # It may have merged because a worker had ended at this instant.
             await end_of_instant(run.loop)
-            self._cuts.go_on(place)
+            self._boundaries.resume(peer_id)
             ctx.continues = True
-        settle(run.syncer_states[place], run.replicas[place])
-        ctx.encoding = run.method.encoding(run.syncer_states[place])
-        work = run.method.run_syncer(ctx, run.syncer_states[place])
-        crash = await until_crash(run, place, f"method-{place}", work)
+        settle(run.syncer_states[peer_id], run.replicas[peer_id])
+        ctx.encoding = run.method.encoding(run.syncer_states[peer_id])
+        work = run.method.run_syncer(ctx, run.syncer_states[peer_id])
+        crash = await until_crash(run, peer_id, f"method-{peer_id}", work)
         if crash is None:
             raise RunFailed(f"the syncer of {run.method.name} has ended by itself")
         return crash
 
 
 async def until_crash(
-    run: RunState, place: int, name: str, work: Coroutine[Any, Any, T]
+    run: RunState, peer_id: int, name: str, work: Coroutine[Any, Any, T]
 ) -> T | Crash:
     """Return the result of what a simulated process does, or its crash where that comes first."""
-    crash, crashed = run.plan.next_crash(place, run.loop.time_ns()), list[Crash]()
+    crash, crashed = run.plan.next_crash(peer_id, run.loop.time_ns()), list[Crash]()
     task = run.loop.create_task(work, name=name)
     timer: asyncio.Handle | None = None
     if crash is not None:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import NonFiniteError
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.run_state import RunState
 from gossamer.training.batched import BatchedEngine
@@ -20,8 +20,8 @@ FORWARD_SHARE = 1 / 3  # of an inner step: a backward pass costs about two forwa
 class SimTrainer:
     """Implements `gossamer.runtime.interfaces.Trainer` for one worker."""
 
-    def __init__(self, run: RunState, cuts: Cuts, replica: Replica) -> None:
-        self._run, self._cuts, self._replica = run, cuts, replica
+    def __init__(self, run: RunState, boundaries: Boundaries, replica: Replica) -> None:
+        self._run, self._boundaries, self._replica = run, boundaries, replica
         self._scratch: Tensor | None = None
         # Told of all that begins, as it computes what workers do at the same time together.
         self._batched = run.engine if isinstance(run.engine, BatchedEngine) else None
@@ -74,13 +74,13 @@ class SimTrainer:
         await self._spend(num_steps)
         # The numerics happen when their time has passed: until then the rows hold what they held
         # at the round's start, which is what measurements look at.
-        self._cuts.before_write(self._replica.worker)
+        self._boundaries.before_write(self._replica.worker)
         reports = []
         for self._replica.slices, count in sizes:
             reports.append(self._run.engine.train(self._replica, count))
         report = reports[0] if len(reports) == 1 else _joined(reports)
         self._note(report)
-        self._cuts.after_train(self._replica)
+        self._boundaries.after_train(self._replica)
         return report
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
@@ -88,12 +88,12 @@ class SimTrainer:
             self._batched.begin_gradient(self._replica)
         ((self._replica.slices, _),) = self._sizes(1)
         await self._spend(1)
-        self._cuts.before_write(self._replica.worker)  # a forward pass may write to buffers
+        self._boundaries.before_write(self._replica.worker)  # a forward pass may write to buffers
         gradient, report = self._run.engine.gradient(self._replica)
         return gradient, self._note(report)
 
     def apply_gradient(self, gradient: Tensor) -> None:
-        self._cuts.before_write(self._replica.worker)
+        self._boundaries.before_write(self._replica.worker)
         self._run.engine.apply_gradient(self._replica, gradient)
 
     def learning_rate(self) -> float:
@@ -109,7 +109,7 @@ class SimTrainer:
             points = [point.clone() for point in points]
             self._batched.begin_gradients(self._replica, points, num_batches)
             await self._spend(num_batches, len(points))
-        self._cuts.before_write(self._replica.worker)  # buffers; the method, soon, parameters
+        self._boundaries.before_write(self._replica.worker)  # buffers; the method, soon, parameters
         failure: NonFiniteError | None = None
         try:
             gradients, report = engine.gradients(self._replica, points, num_batches)

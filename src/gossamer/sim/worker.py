@@ -25,11 +25,11 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.state_transfer import Donation, pack
 from gossamer.runtime.worker import Worker
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.context import new_context, patience_of
-from gossamer.sim.coordinator import Office
-from gossamer.sim.network.transport import SimCarrier
+from gossamer.sim.coordinator import SimCoordinator
+from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.run_state import RunState
 from gossamer.utils.seeding import derive_seed
 
@@ -42,42 +42,42 @@ class SimWorker(Worker):
         state: of a resumed run, to continue from; its boundary was passed before the run stopped.
     """
 
-    _transport: SimCarrier
+    _transport: SimEndpoint
 
     def __init__(
         self,
         run: RunState,
-        cuts: Cuts,
-        office: Office,
-        place: int,
+        boundaries: Boundaries,
+        coordinator: SimCoordinator,
+        peer_id: int,
         state: MethodState | None = None,
     ) -> None:
         super().__init__()
-        self.place, self.incarnation = place, 0
-        self._run, self._cuts, self._office = run, cuts, office
+        self.peer_id, self.incarnation = peer_id, 0
+        self._run, self._boundaries, self._coordinator = run, boundaries, coordinator
         self._method, self._moments = run.method, run.moments
-        self._replica, self._transport = run.replicas[place], run.carriers[place]
-        self._peers = Peers(place, self._transport, lambda lost: None)
-        self._donor = Donor(place, self._pack, self._reassign)
-        self._disk = run.disks[place]
+        self._replica, self._transport = run.replicas[peer_id], run.endpoints[peer_id]
+        self._peers = Peers(peer_id, self._transport, lambda lost: None)
+        self._donor = Donor(peer_id, self._pack, self._reassign)
+        self._disk = run.disks[peer_id]
         self._state = state
         self._skips_boundary = state is not None
-        self.progress = run.stats[place]
+        self.progress = run.stats[peer_id]
         self.progress.round_started, self.progress.rounds_completed = -1, 0
         self.progress.forget_round()
 
     # ----------------------------------------------------------------------------- coordinator
 
-    def take_place(self, incarnation: int) -> None:
+    def take_peer_id(self, incarnation: int) -> None:
         """Take a place that this process has from the start."""
         self.incarnation = incarnation
-        self.apply(self._office.view)
-        self._office.opened(self)
+        self.apply(self._coordinator.view)
+        self._coordinator.opened(self)
 
     def identity(self) -> dict[str, Any]:
         """Return the fields with which every message of a process that has a place begins."""
         return {
-            "worker": self.place,
+            "worker": self.peer_id,
             "run_id": self._run.membership.run_id,
             "incarnation": self.incarnation,
         }
@@ -102,7 +102,7 @@ class SimWorker(Worker):
         progress, unreached = self.progress, self._transport.unreached
         progress.counter += self._trains
         progress.count_letter_wait()
-        progress.count_bytes(self._run.network.bytes_moved(self.place))
+        progress.count_bytes(self._run.network.bytes_moved(self.peer_id))
         for warning in self._newly_cut_off(unreached):
             self._run.emit("warning", {"message": warning})
         return Report(
@@ -117,24 +117,24 @@ class SimWorker(Worker):
     def _trains(self) -> bool:
         """Return whether steps have been under way up to this instant."""
         before_ns = self._run.loop.time_ns() - 1
-        stands_still = self._run.plan.stuck[self.place].covered_until(before_ns) > before_ns
+        stands_still = self._run.plan.stuck[self.peer_id].covered_until(before_ns) > before_ns
         return self.progress.trainings > 0 and not stands_still
 
     async def _idle(self) -> None:
         """Wait until training no longer hangs: until then no other worker may wait for this one."""
         now_ns = self._run.loop.time_ns()
-        await sleep_until_ns(self._run.plan.stuck[self.place].covered_until(now_ns))
+        await sleep_until_ns(self._run.plan.stuck[self.peer_id].covered_until(now_ns))
 
     async def _join(self) -> None:
-        office = self._office
-        office.forget(self)  # or a coordinator without its store would take it for a member
+        coordinator = self._coordinator
+        coordinator.forget(self)  # or a coordinator without its store would take it for a member
         offer = self._disk.offer(self._run.membership.run_id)
         self._run.num_joins += 1
-        nonce = derive_seed(self._run.seed, "join", self.place, self._run.num_joins)
+        nonce = derive_seed(self._run.seed, "join", self.peer_id, self._run.num_joins)
         request = JoinRequest(
-            worker=self.place,
+            worker=self.peer_id,
             role="worker",
-            address=f"worker-{self.place}",
+            address=f"worker-{self.peer_id}",
             nonce=f"{nonce:032x}",
             run_id=offer.run_id,
             checkpoint_rounds=offer.numbers,
@@ -143,17 +143,17 @@ class SimWorker(Worker):
             configuration="{}",
             fingerprint="0" * 32,
         )
-        self.incarnation = await office.ask(
-            self.place, lambda now_s: self._run.membership.join(request, now_s).incarnation
+        self.incarnation = await coordinator.ask(
+            self.peer_id, lambda now_s: self._run.membership.join(request, now_s).incarnation
         )
         self.apply(view_of(self._run.membership))
-        office.opened(self)
+        coordinator.opened(self)
         watch = self.watch()
-        office.tell(self, lambda now_s: self._run.membership.attach(watch, now_s))
+        coordinator.send_event(self, lambda now_s: self._run.membership.attach(watch, now_s))
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):
-            await self._office.ask(self.place, self.leaves("out_of_sync", str(error)))
+            await self._coordinator.ask(self.peer_id, self.leaves("out_of_sync", str(error)))
 
     def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
         """Return the event that this process leaves."""
@@ -171,8 +171,8 @@ class SimWorker(Worker):
         request = ReassignRequest(
             **self.identity(), joiner=entry.worker, attempt=entry.attempt, reason=reason
         )
-        await self._office.ask(
-            self.place, lambda now_s: self._run.membership.reassign(request, now_s)
+        await self._coordinator.ask(
+            self.peer_id, lambda now_s: self._run.membership.reassign(request, now_s)
         )
         self.apply(view_of(self._run.membership))
 
@@ -191,18 +191,18 @@ class SimWorker(Worker):
     def _new_context(self) -> WorkerContext:
         ctx = new_context(
             self._run,
-            self._cuts,
-            self.place,
+            self._boundaries,
+            self.peer_id,
             members=lambda: self._log,
             boundary=self._boundary,
-            report=lambda: self._office.report(self),
+            report=lambda: self._coordinator.report(self),
         )
-        ctx.patience = patience_of(self._run, self.place, self._is_working, ctx.warn_once)
+        ctx.patience = patience_of(self._run, self.peer_id, self._is_working, ctx.warn_once)
         return ctx
 
     def _is_working(self) -> bool:
         """Return whether it trains, and count its bytes: neither is counted as time passes."""
-        self.progress.count_bytes(self._run.network.bytes_moved(self.place))
+        self.progress.count_bytes(self._run.network.bytes_moved(self.peer_id))
         return self._trains
 
     async def _enter(self) -> MethodState | None:
@@ -211,16 +211,16 @@ class SimWorker(Worker):
             self._ctx = self._new_context()
             self._ctx.continues = True
             return state
-        self._cuts.before_write(self.place)
+        self._boundaries.before_write(self.peer_id)
         return await super()._enter()
 
     async def _run_method(self, state: MethodState) -> None:
-        self._run.entered(self.place)
+        self._run.entered(self.peer_id)
         await super()._run_method(state)
 
     async def _begin(self) -> MethodState:
         if self._replica.steps_completed or self._took_donation:
-            self._run.start_afresh(self.place)
+            self._run.start_afresh(self.peer_id)
         return self._method.init(self._replica)
 
     async def _resume(self, round_index: int) -> MethodState:
@@ -238,26 +238,26 @@ class SimWorker(Worker):
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if self._skips_boundary:  # it was passed before the run went on from it
             self._skips_boundary = False
-            self._cuts.go_on(self.place)
+            self._boundaries.resume(self.peer_id)
         else:
             await self._pass_boundary(ctx, state)
         if self._is_last(state):
-            self._cuts.disturb()  # the others may pass this boundary meanwhile
+            self._boundaries.disturb()  # the others may pass this boundary meanwhile
             ended = await self._end_in_order(state)
-            await self._run.post.settled(self.place)  # what is on its way ends with a process
+            await self._run.post.settled(self.peer_id)  # what is on its way ends with a process
             raise ended
 
     async def _pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Give the state to joiners, and have the boundary measured and saved."""
-        self._run.trace.note(self.place, "boundary", state.rounds_completed, None, "")
+        self._run.trace.note(self.peer_id, "boundary", state.rounds_completed, None, "")
         if self._run.engine.real:
             check_state(state, self._replica)  # now, and not when it is saved at the run's end
         await self._at_boundary(ctx, state)
         if ctx.round_activity is not None:
-            about = {"worker": self.place, "round": state.rounds_completed}
+            about = {"worker": self.peer_id, "round": state.rounds_completed}
             self._run.emit("activity", {**about, "time_s": ctx.now(), **ctx.round_activity})
-        entry = self._newest_view().entry(self.place)
+        entry = self._newest_view().entry(self.peer_id)
         self._disk.save(
             self._replica, state, 0 if entry is None else entry.generation, ctx.left_out
         )
-        self._cuts.pass_boundary(ctx, state)
+        self._boundaries.pass_boundary(ctx, state)

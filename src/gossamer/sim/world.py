@@ -12,11 +12,11 @@ from typing import Any
 from gossamer.comm.state import below, put_back
 from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, WorkerFaulty
 from gossamer.membership.views import note_of
-from gossamer.sim.boundaries import Cuts
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.context import patience_of
-from gossamer.sim.coordinator import Office
+from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.ending import Ending
 from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.listener import Listener, StopFlag
@@ -52,13 +52,13 @@ class World:
         self._saved = saved
         self.state = RunState(settings, engine, header=header, listener=listener, **resumed)
         self._ending = Ending(self.state, stop, -1 if saved is None else saved.round_index)
-        self._cuts = Cuts(self.state, self._ending, self._can_be_saved, saved)
-        self._syncers = Syncers(self.state, self._cuts)
-        self._office = Office(self.state, self._cuts, self._ending)
+        self._boundaries = Boundaries(self.state, self._ending, self._can_be_saved, saved)
+        self._syncers = Syncers(self.state, self._boundaries)
+        self._coordinator = SimCoordinator(self.state, self._boundaries, self._ending)
 
     def _can_be_saved(self) -> bool:
         """Return whether no worker is joining or leaving, so that a checkpoint may begin."""
-        return self.state.in_method == self.state.processes and self._office.is_settled
+        return self.state.in_method == self.state.processes and self._coordinator.is_settled
 
     def run(self) -> None:
         """Run to the last round. Raises the error that ends the run before."""
@@ -115,7 +115,7 @@ class World:
                 task.cancel()
             for task in tasks:
                 await asyncio.wait([task])
-            self._cuts.disturb()  # a checkpoint that has begun will not be complete
+            self._boundaries.disturb()  # a checkpoint that has begun will not be complete
 
     def _life_over(self, task: asyncio.Task[None]) -> None:
         """End the run with the error that a worker's task has raised, such as the user's own."""
@@ -150,8 +150,8 @@ class World:
             index = self.state.newcomers.index(worker)
             comes_ns = to_ns(self.state.settings.faults.join_times[index])
             return await self._return(worker, Absence(comes_ns, "has yet to come"))
-        process = SimWorker(self.state, self._cuts, self._office, worker, state)
-        process.take_place(self.state.membership.seats[worker].incarnation)
+        process = SimWorker(self.state, self._boundaries, self._coordinator, worker, state)
+        process.take_peer_id(self.state.membership.seats[worker].incarnation)
         return process
 
     async def _return(self, worker: int, absence: Absence) -> SimWorker | None:
@@ -161,44 +161,46 @@ class World:
             return None
         self._ending.end_if_all_done()
         await sleep_until_ns(absence.return_ns)
-        self._cuts.disturb()
+        self._boundaries.disturb()
         del self.state.absences[worker]
         self.state.post.revive(worker)
         optimizer = self.state.replicas[worker].optimizer
         if optimizer is not None:  # its moments ended with the process before
             optimizer.load_state_tensors({})
-        return SimWorker(self.state, self._cuts, self._office, worker)
+        return SimWorker(self.state, self._boundaries, self._coordinator, worker)
 
     async def _run_process(self, process: SimWorker) -> Absence | None:
         """Run a worker's process; returns None when it is done with the run, else its absence."""
-        run, worker = self.state, process.place
+        run, worker = self.state, process.peer_id
         run.processes.add(worker)
         try:
             state = await until_crash(run, worker, f"process-{worker}", process.run())
         except (Interrupted, NonFiniteError, WorkerFaulty) as error:
-            self._office.tell(process, process.leaves(process.cause_of(error), str(error)))
+            self._coordinator.send_event(
+                process, process.leaves(process.cause_of(error), str(error))
+            )
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
             return self._ends(process, Absence(state.return_ns, "crashed"))
         if state is not None:
             run.stats[worker].finished_ns = run.loop.time_ns()
-            self._office.finish(process, process.leaves("finished", "did the last round"))
+            self._coordinator.finish(process, process.leaves("finished", "did the last round"))
         self._left(process)
         return None
 
     def _left(self, process: SimWorker) -> None:
         """Note that a process takes part no more."""
-        self.state.processes.remove(process.place)
-        self.state.in_method.discard(process.place)
-        self._office.closed(process)
-        self.state.tell_syncers()
+        self.state.processes.remove(process.peer_id)
+        self.state.in_method.discard(process.peer_id)
+        self._coordinator.closed(process)
+        self.state.notify_syncers()
 
     def _ends(self, process: SimWorker, absence: Absence) -> Absence:
         """Note that a process has ended, and drop what it had in memory."""
-        worker = process.place
+        worker = process.peer_id
         process.close()
         self.state.stats[worker].ends(self.state.loop.time_ns())
-        self._cuts.disturb()
+        self._boundaries.disturb()
         self.state.post.kill(worker)
         self.state.letters.gone(worker)
         self._left(process)
@@ -209,20 +211,20 @@ class World:
     def _restore(self, saved: Saved) -> None:
         """Put everything back as it was when the checkpoint began, or its process was saved."""
         run = self.state
-        for place, mine in saved.places.items():
-            run.stats[place] = mine.stats
-            run.trace.restore(place, mine.chain)
+        for peer_id, mine in saved.places.items():
+            run.stats[peer_id] = mine.stats
+            run.trace.restore(peer_id, mine.chain)
             if mine.absence is not None:
-                run.post.kill(place)
-            elif place in run.newcomers:
-                run.post.revive(place)
-            if place in run.syncers:
-                self._syncers.restore(place, mine)
+                run.post.kill(peer_id)
+            elif peer_id in run.newcomers:
+                run.post.revive(peer_id)
+            if peer_id in run.syncers:
+                self._syncers.restore(peer_id, mine)
             else:
-                put_back(run.replicas[place], mine.tensors, mine.progress)
+                put_back(run.replicas[peer_id], mine.tensors, mine.progress)
                 if mine.absence is not None:
-                    run.absences[place] = mine.absence
-                run.disks[place].refill(mine.disk, below("disk.", mine.tensors))
+                    run.absences[peer_id] = mine.absence
+                run.disks[peer_id].refill(mine.disk, below("disk.", mine.tensors))
         run.finished = set(saved.finished)
         run.in_method = saved.going_on.difference(run.syncers)
         run.lost = list(saved.lost)

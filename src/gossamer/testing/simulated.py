@@ -14,8 +14,8 @@ from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.links import Network, SimNetwork
-from gossamer.sim.network.messages import Post
-from gossamer.sim.network.transport import SimCarrier
+from gossamer.sim.network.messages import SimMessages
+from gossamer.sim.network.transport import SimEndpoint
 
 _LOOK_NS = 10_000_000  # how often the network looks whether a link was cut
 
@@ -43,19 +43,19 @@ class _SimulatedEndpoints:
         self.keepalive_s, self.slack_s = network.keepalive, 0.0
         self._loop, self._links = loop, _CutLinks(num_workers)
         sim_network = SimNetwork(loop, network, num_workers, self._links, seed=0)
-        self._post = Post(loop, sim_network, num_workers)
+        self._post = SimMessages(loop, sim_network, num_workers)
         self._network = sim_network
         self._letters = SimLetters(sim_network, num_workers, self._post.is_alive)
-        self._carriers = [SimCarrier(self._post, self._letters, w) for w in range(num_workers)]
+        self._endpoints = [SimEndpoint(self._post, self._letters, w) for w in range(num_workers)]
 
     def __getitem__(self, worker: int) -> Transport:
-        return self._carriers[worker]
+        return self._endpoints[worker]
 
     def letters(self, worker: int) -> Mail:
-        return self._carriers[worker]
+        return self._endpoints[worker]
 
-    def _others(self, worker: int) -> list[SimCarrier]:
-        return [carrier for place, carrier in enumerate(self._carriers) if place != worker]
+    def _others(self, worker: int) -> list[SimEndpoint]:
+        return [endpoint for place, endpoint in enumerate(self._endpoints) if place != worker]
 
     def now(self) -> float:
         return self._loop.time_ns() / NS_PER_S
@@ -66,15 +66,15 @@ class _SimulatedEndpoints:
     async def kill(self, worker: int) -> None:
         self._post.kill(worker)
         self._letters.gone(worker)
-        for carrier in self._others(worker):
-            carrier.peer_lost(worker)
-            carrier.tell()
+        for endpoint in self._others(worker):
+            endpoint.peer_lost(worker)
+            endpoint.notify()
 
     async def revive(self, worker: int) -> None:
         self._post.revive(worker)
-        for carrier in self._others(worker):
-            carrier.peer_back(worker)
-            carrier.tell()
+        for endpoint in self._others(worker):
+            endpoint.peer_back(worker)
+            endpoint.notify()
 
     def cut(self, first: int, second: int) -> None:
         self._links.down.add(frozenset((first, second)))

@@ -145,7 +145,7 @@ def partial_of(folder: Path) -> Path:
 
 
 @contextmanager
-def written_aside(folder: Path) -> Iterator[Path]:
+def written_atomically(folder: Path) -> Iterator[Path]:
     """Yield a new folder to write to, which becomes `folder` when all is written, or vanishes."""
     aside = partial_of(folder)
     remove(aside)

@@ -8,7 +8,7 @@ from collections.abc import Container
 from typing import Any, TypeVar
 
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
-from gossamer.cluster.net.certs import place_of
+from gossamer.cluster.net.certs import peer_id_of
 from gossamer.cluster.net.channels import common_name_of
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
@@ -19,7 +19,7 @@ from gossamer.membership.protocol import (
     RestoreRequest,
     decode,
 )
-from gossamer.membership.spec import EventRefused, Plan
+from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.utils.fingerprint import fingerprint, first_difference
 
 _log = logging.getLogger(__name__)
@@ -48,10 +48,10 @@ def refusal(error: EventRefused, context: Any) -> Refusal:
     return Refusal(code=error.code, message=str(error), permanent=error.permanent)
 
 
-def certified_place(context: Any, worker: int | None, plan: Plan) -> int:
+def certified_peer(context: Any, worker: int | None, plan: RunSpec) -> int:
     """Return the place in a peer's certificate. Refuse it if that is not `worker`, where given."""
     name = common_name_of(context)
-    place = place_of(name, plan.num_workers, plan.num_syncers)
+    place = peer_id_of(name, plan.num_workers, plan.num_syncers)
     if place is None or worker not in (None, place):
         wanted = "a worker" if worker is None else f"worker {worker}"
         raise EventRefused(

@@ -329,7 +329,7 @@ class Client:
             if cause == "out_of_sync":
                 self._follows.clear()
 
-    async def dismiss(self, worker: int | None) -> int:
+    async def drain(self, worker: int | None) -> int:
         """Let a worker end in order, or all if None; return the first round without them.
 
         Raises as `join` does.

@@ -14,8 +14,8 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial, join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Reserved, ReserveRequest
-from gossamer.membership.records import Seat, free_place
-from gossamer.membership.spec import EventRefused, Plan
+from gossamer.membership.records import MemberRecord, free_peer_id
+from gossamer.membership.spec import EventRefused, RunSpec
 
 RESERVED_S = 3600.0  # long enough to prepare data
 PORT_PATIENCE_S = 15.0  # data loaders end, and leave the port, 5 s after their process was killed
@@ -41,7 +41,7 @@ class Reservations:
     """
 
     def __init__(
-        self, plan: Plan, seats: Callable[[], Sequence[Seat]], now: Callable[[], float]
+        self, plan: RunSpec, seats: Callable[[], Sequence[MemberRecord]], now: Callable[[], float]
     ) -> None:
         self._plan, self._seats, self._now = plan, seats, now
         self._held: dict[int, Reservation] = {}
@@ -71,7 +71,7 @@ class Reservations:
         if request.worker is not None:  # whether it is taken is checked when the process joins
             return None if request.worker in held else request.worker
         mine = [worker for worker in self._held if worker not in held]
-        return mine[0] if mine else free_place(self._seats(), "worker", self._plan, held=held)
+        return mine[0] if mine else free_peer_id(self._seats(), "worker", self._plan, held=held)
 
     async def _forget_the_dead(self) -> None:
         held = dict(self._held)
@@ -94,7 +94,7 @@ class Reservations:
         return "; ".join([*taken, *kept])
 
 
-async def keep_place(
+async def reserve_index(
     client: Client, *, listen: str, advertise: str | None = None, worker: int | None = None
 ) -> tuple[Reserved, socket.socket]:
     """Reserve a place for this process; the reservation holds while the returned socket listens.

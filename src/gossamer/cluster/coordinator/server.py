@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from gossamer.cluster.coordinator.admission import (
-    certified_place,
+    certified_peer,
     check_address,
     check_configuration,
     read,
@@ -34,8 +34,8 @@ from gossamer.cluster.net.addresses import dial, split_address
 from gossamer.cluster.net.certs import (
     COORDINATOR,
     Credentials,
-    place_name,
-    place_of,
+    peer_id_of,
+    peer_name,
     protected_address,
 )
 from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
@@ -43,7 +43,7 @@ from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import persistence as stored
-from gossamer.membership.drain import dismiss
+from gossamer.membership.drain import drain
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
@@ -192,7 +192,7 @@ class Coordinator:
 
     async def start(self) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
-        most = connections_of(self._plan.num_places)
+        most = connections_of(self._plan.num_peers)
         server, address = new_server(
             self._handlers(), self.settings.listen, self._credentials, self._plan.keepalive_s,
             largest_bytes=MAX_MESSAGE_BYTES, connections=most, streams=64, calls=2 * most,
@@ -235,7 +235,7 @@ class Coordinator:
             self.membership.tick(self._clock.now())
             self._commit()
             if note := self._notes.due(self._note, self._clock.now()):
-                self._tell("waiting", {"message": note})
+                self._emit("waiting", {"message": note})
 
     def _start_task(self, work: Any) -> None:
         task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
@@ -271,7 +271,7 @@ class Coordinator:
                 raise
             self._stored = newest
             for kind, fields in events:
-                self._tell(kind, fields)
+                self._emit(kind, fields)
         note = note_of(membership)
         if not lazy or note != self._note:
             self._view, self._note = encode(self._new_view()), note
@@ -289,7 +289,7 @@ class Coordinator:
         editions = tuple(sorted(self._gate.editions.items()))
         return view_of(self.membership).model_copy(update={"editions": editions})
 
-    def _tell(self, kind: str, fields: dict[str, Any]) -> None:
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event."""
         if fields.get("start") != "wait":  # which says only that nothing is decided yet
             self._newest_events.append((self._clock.now(), kind, fields))
@@ -313,10 +313,10 @@ class Coordinator:
                 trouble = ""
             except ConfigError as error:  # perhaps only while it is being copied
                 if str(error) != trouble:
-                    self._tell("warning", {"message": f"{error}; earlier revocations still hold"})
+                    self._emit("warning", {"message": f"{error}; earlier revocations still hold"})
                 trouble = str(error)
             for message in self._gate.warnings():
-                self._tell("warning", {"message": message})
+                self._emit("warning", {"message": message})
             await asyncio.sleep(CERTIFICATES_EVERY_S)
 
     def _revoke(self, editions: Mapping[str, int]) -> None:
@@ -327,12 +327,12 @@ class Coordinator:
             self._commit()
             for name in names:
                 text = f"the earlier certificates of {name} are revoked, and refused from now on"
-                self._tell("warning", {"message": text})
+                self._emit("warning", {"message": text})
 
     def _remove_holders(self, names: Iterable[str]) -> None:
         """Give up the processes that have joined under these names before their revocation."""
         for name in names:
-            place = place_of(name, self._plan.num_workers, self._plan.num_syncers)
+            place = peer_id_of(name, self._plan.num_workers, self._plan.num_syncers)
             if place is not None:
                 self._reservations.end(place)
                 reason = "its certificate was revoked"
@@ -351,7 +351,7 @@ class Coordinator:
     def _with_expiry(self, kind: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         """Return an event; for a loss by failed connections, with the expiry that explains it."""
         if kind == "lost" and fields["cause"] in ("link", "silent", "hang", "out_of_sync"):
-            name = place_name(fields["worker"], self._plan.num_workers, self._plan.num_syncers)
+            name = peer_name(fields["worker"], self._plan.num_workers, self._plan.num_syncers)
             if cause := self._gate.expiry_of(name):
                 return kind, {**fields, "reason": f"{fields['reason']}; {cause}"}
         return kind, fields
@@ -409,7 +409,7 @@ class Coordinator:
         now, run_id = self._clock.now(), request.run_id
         if run_id is not None and self._is_free_for(run_id):
             self._take_over(self._without_store(run_id), known=0)
-            self._tell("restored", {"run_id": run_id, "worker": worker})
+            self._emit("restored", {"run_id": run_id, "worker": worker})
             text = f"going on with run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
         seat = self.membership.join(request, now)
@@ -428,7 +428,7 @@ class Coordinator:
         """Return the index that a peer may use: the one in its certificate, where it has one."""
         if self._credentials is None:
             return worker
-        place = certified_place(context, worker, self._plan)
+        place = certified_peer(context, worker, self._plan)
         if (caller := caller_of(context)) is not None:
             self._gate.note(caller)
         return place
@@ -445,7 +445,7 @@ class Coordinator:
             self._take_over(rebuilt, known=view.revision)
             self._gate.revoke(dict(view.editions))
             self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
-            self._tell("restored", {"run_id": request.run_id, "worker": request.worker})
+            self._emit("restored", {"run_id": request.run_id, "worker": request.worker})
         return Accepted(revision=self.membership.revision)
 
     def _take_over(self, membership: Membership, *, known: int) -> None:
@@ -487,8 +487,8 @@ class Coordinator:
                 text = "only the coordinator's certificate can stop a run"
                 raise EventRefused("identity", text, permanent=True)
             self._certified(context, request.worker)
-        first = dismiss(self.membership, request.worker)
-        self._tell("leaving", {"worker": request.worker, "round": first})
+        first = drain(self.membership, request.worker)
+        self._emit("leaving", {"worker": request.worker, "round": first})
         return Dismissed(round=first)
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:

@@ -10,16 +10,16 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.handoff import Asked, EndOfPart, Turns
+from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import (
     KeepsSchedule,
-    OwnMoments,
-    OwnOptimizer,
-    OwnSchedule,
     StepCheck,
+    UserMoments,
+    UserOptimizer,
+    UserSchedule,
 )
-from gossamer.cluster.join.parameters import MasterWeights, OwnValues, unwrapped
+from gossamer.cluster.join.parameters import MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
@@ -44,7 +44,7 @@ As a share of the change by their first steps.
 """
 
 
-class OwnModel:
+class UserEngine:
     """The engine of a worker process whose training loop is the user's.
 
     Two threads take turns. The network's thread asks for a number of inner steps (`train`) and
@@ -52,28 +52,28 @@ class OwnModel:
     until more are asked for. Only the user's thread uses the model: the other one asks it for
     values.
 
-    Each process of a site has an `OwnModel`, whose user's thread does the same. Only the first
+    Each process of a site has an `UserEngine`, whose user's thread does the same. Only the first
     process has a network's thread, and tells the others what that asks for.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        optimizer: OwnOptimizer | None = None,
+        optimizer: UserOptimizer | None = None,
         predict: Predict | None = None,
         *,
-        schedule: OwnSchedule | None = None,
+        schedule: UserSchedule | None = None,
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
     ) -> None:
         self.site, self._predict = site, predict
         self.optimizer, self._schedule = optimizer, schedule
-        self.values = OwnValues(model, master_weights, site)
+        self.values = UserParameters(model, master_weights, site)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
-        self._turns = Turns()
+        self._turns = Handoff()
         ask = self._turns.ask
-        self._moments = None if optimizer is None else OwnMoments(lambda: ask(Asked("moments")))
+        self._moments = None if optimizer is None else UserMoments(lambda: ask(Asked("moments")))
         self.replica = Replica(
             worker=0,
             layout=self.layout,
@@ -114,18 +114,18 @@ class OwnModel:
         predict: Predict | None,
         master_weights: MasterWeights | None,
         site: Site,
-    ) -> OwnModel:
+    ) -> UserEngine:
         """Return the model as `gossamer.join` is given it. Raises `ConfigError` as that does."""
         optimizers, schedulers = _each(optimizer), _each(scheduler)
         state, schedule = None, None
         if optimizers:
-            state = OwnOptimizer(*optimizers, model=unwrapped(model, site), site=site)
+            state = UserOptimizer(*optimizers, model=unwrapped(model, site), site=site)
         if schedulers:
             if state is None:
                 raise ConfigError(
                     "scheduler: it sets the rates of an optimizer; give `optimizer=` too"
                 )
-            schedule = OwnSchedule(schedulers, state)
+            schedule = UserSchedule(schedulers, state)
         return cls(
             model, state, predict, schedule=schedule, master_weights=master_weights, site=site
         )
@@ -299,7 +299,7 @@ class OwnModel:
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
-            told = self.site.tell(self._next)
+            told = self.site.broadcast(self._next)
             if told["what"] == "over":
                 self.outcome = EndOfPart(told["summary"], raisable(told["error"]))
                 if self.site.speaks:

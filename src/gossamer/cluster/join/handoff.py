@@ -66,7 +66,7 @@ class Asked:
     _answer: Future[Any] = field(default_factory=Future)
 
 
-class Turns:
+class Handoff:
     """Passes requests from the network's thread to the user's thread, which owns the model.
 
     The network's thread waits for each answer. The user's thread waits for a request when it has no

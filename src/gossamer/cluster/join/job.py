@@ -11,8 +11,8 @@ from typing import Any
 from torch import nn
 
 from gossamer.cluster.export import save_model
-from gossamer.cluster.job import own_configuration
-from gossamer.cluster.join.engine import OwnModel
+from gossamer.cluster.job import user_configuration
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
 from gossamer.methods.base import Method
@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class OwnWork:
+class UserJob:
     """A run that is trained by the user's own loop; see `gossamer.cluster.job.Job`."""
 
     method: Method
@@ -39,14 +39,14 @@ class OwnWork:
     keepalive_s: float
     checkpoint_every: int
     moments: Moments
-    own: OwnModel
+    own: UserEngine
 
     result, starts_differ = "model", True
     step_time_s, tape = 0.0, True
 
     @cached_property
     def configuration(self) -> dict[str, Any]:
-        return own_configuration(
+        return user_configuration(
             self.method,
             self.training,
             seed=self.seed,
@@ -55,7 +55,7 @@ class OwnWork:
             moments=self.moments,
         )
 
-    def build_engine(self) -> OwnModel:
+    def build_engine(self) -> UserEngine:
         """Return the user's model. Raises `ConfigError` if the method cannot train it."""
         self.method.validate_for(self.own.layout, self.training.workers)
         return self.own

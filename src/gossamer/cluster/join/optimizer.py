@@ -33,11 +33,11 @@ class KeepsSchedule(Protocol):
         """Load a state."""
 
 
-class OwnOptimizer:
+class UserOptimizer:
     """Reads and loads the state of a user's optimizers as named tensors.
 
     Numbers, texts and lists of them are sent as JSON, in a tensor of their own. Each process of a
-    site has an `OwnOptimizer`, and calls the same methods.
+    site has an `UserOptimizer`, and calls the same methods.
 
     Args:
         model: gives the names of the parameters. Optimizers number them by groups, which may differ
@@ -226,11 +226,11 @@ def _parts(name: str) -> tuple[int, str, str]:
     return (int(number), parameter, key) if colon and number.isdecimal() else (0, place, key)
 
 
-class OwnMoments:
+class UserMoments:
     """The state of a user's optimizers for the network's thread; see `KeepsMoments`.
 
     Args:
-        ask: returns `OwnOptimizer.state_tensors`, which the user's thread calls.
+        ask: returns `UserOptimizer.state_tensors`, which the user's thread calls.
     """
 
     def __init__(self, ask: Callable[[], dict[str, Tensor]]) -> None:
@@ -291,10 +291,10 @@ class StepCheck:
         self._handle.remove()
 
 
-class OwnSchedule:
+class UserSchedule:
     """Reads and loads the state of a user's learning-rate schedulers, and the values they set."""
 
-    def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: OwnOptimizer) -> None:
+    def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
         self._schedulers, self._optimizer = schedulers, optimizer
 
     def _groups(self) -> list[dict[str, Any]]:

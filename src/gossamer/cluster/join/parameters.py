@@ -29,7 +29,7 @@ class Place(NamedTuple):
     flat: Tensor
 
 
-class OwnValues:
+class UserParameters:
     """Copies a model's values from and to flat vectors, which hold this process's share of them.
 
     Parameters on the CPU become views of the flat vector if they have its type and this process has
@@ -209,7 +209,7 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
         for slot in ParameterLayout.of(model).slots
     ))  # fmt: skip
     mine = repr(layout.fingerprint())
-    theirs = site.tell(lambda: {"layout": mine})["layout"]
+    theirs = site.broadcast(lambda: {"layout": mine})["layout"]
     if site.sum([mine != theirs])[0]:
         raise ConfigError(
             "the processes of this site have different parameters; each builds the whole model, "

@@ -159,7 +159,7 @@ class GroupSite:
             with self._alive():
                 dist.broadcast(flat.view(torch.uint8), src=self._ranks[0], group=group)
 
-    def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if not self.speaks:
             length = torch.empty(1, dtype=torch.int64, device="cpu")
             self._share_out(length)

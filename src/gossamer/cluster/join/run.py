@@ -31,12 +31,12 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.coordinator.reservations import free_port, keep_place
-from gossamer.cluster.environment import Placement
-from gossamer.cluster.join.engine import Optimizers, OwnModel, Predict, Schedulers
+from gossamer.cluster.coordinator.reservations import free_port, reserve_index
+from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.job import OwnWork
+from gossamer.cluster.join.job import UserJob
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
 from gossamer.cluster.join.signals import SavingSignals
@@ -176,7 +176,7 @@ def join(
             f"{method.name} has a syncer, which has to build the model itself: run it from a "
             f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
         )
-    placed = Placement.of(os.environ) if address is None else Placement(address)
+    placed = WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
     if placed.coordinator is None:
         raise ConfigError(
             "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
@@ -201,7 +201,7 @@ def join(
         events=ListenerThread(events),
     )
     together = site_of(site)
-    own = partial(OwnModel.of, site=together, predict=predict, master_weights=master_weights)
+    own = partial(UserEngine.of, site=together, predict=predict, master_weights=master_weights)
     run = Run(own, options, together)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     if together.size > 1:  # now, as one of them may ask for its place while the others do not
@@ -231,11 +231,11 @@ class Run:
     continue. It can be entered once.
     """
 
-    _own: OwnModel
+    _own: UserEngine
     _credentials: Credentials | None  # since the place was reserved
     _status: Status  # of the run then
 
-    def __init__(self, see: Callable[..., OwnModel], options: _Options, site: Site) -> None:
+    def __init__(self, see: Callable[..., UserEngine], options: _Options, site: Site) -> None:
         self._see, self._options, self._site = see, options, site
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
         self._result: Future[dict[str, Any]] | None = None
@@ -401,7 +401,7 @@ class Run:
 
     def _place(self) -> Reserved:
         if self._reserved is None:
-            told = self._site.tell(
+            told = self._site.broadcast(
                 lambda: self._thread.submit(asyncio.run, self._reserve()).result().model_dump()
             )
             self._reserved = Reserved(**told)
@@ -414,7 +414,7 @@ class Run:
         client = Client(options.address, credentials=self._credentials)
         try:
             self._status = await client.status()
-            place, self._holder = await keep_place(
+            place, self._holder = await reserve_index(
                 client, listen=options.listen, advertise=options.advertise, worker=index
             )
             return place
@@ -462,7 +462,7 @@ class Run:
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
-            work = OwnWork(
+            work = UserJob(
                 method=options.method,
                 training=Training(
                     workers=place.num_workers,

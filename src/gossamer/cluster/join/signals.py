@@ -36,7 +36,7 @@ class SavingSignals:
     def tell(self, process: WorkerProcess) -> None:
         """Pass signals on to a worker in the running loop."""
         self._worker = asyncio.get_running_loop(), process.end_after_round
-        process.hears_signals = bool(self._taken)
+        process.handles_signals = bool(self._taken)
 
     def close(self, outcome: EndOfPart | None) -> None:
         """Give the signals their default again, unless the program has taken them since.

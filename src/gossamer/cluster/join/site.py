@@ -59,7 +59,7 @@ class Site(Protocol):
             values: this process's share of it.
         """
 
-    def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return on all processes what `work` returns on the one that speaks, as JSON.
 
         Raises on all what it raises there.
@@ -92,7 +92,7 @@ class LoneProcess:
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         return placed(values, like)
 
-    def tell(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         return work()
 
     def sum(self, values: Sequence[float]) -> list[float]:

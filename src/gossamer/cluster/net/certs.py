@@ -48,7 +48,7 @@ def worker_name(worker: int) -> str:
     return f"worker-{worker}"
 
 
-def place_name(place: int, num_workers: int | None = None, num_syncers: int | None = None) -> str:
+def peer_name(place: int, num_workers: int | None = None, num_syncers: int | None = None) -> str:
     """The name of the process at a place; those after the workers' are syncers.
 
     Args:
@@ -62,19 +62,19 @@ def place_name(place: int, num_workers: int | None = None, num_syncers: int | No
     return f"syncer-{place - num_workers}"
 
 
-def place_in_words(place: int, num_workers: int, num_syncers: int) -> str:
+def describe_peer(place: int, num_workers: int, num_syncers: int) -> str:
     """Return the name of the process at a place for people, such as "syncer 0"."""
-    return place_name(place, num_workers, num_syncers).replace("-", " ")
+    return peer_name(place, num_workers, num_syncers).replace("-", " ")
 
 
-def place_of(name: str, num_workers: int, num_syncers: int | None = None) -> int | None:
-    """The reverse of `place_name`; None for any other name."""
+def peer_id_of(name: str, num_workers: int, num_syncers: int | None = None) -> int | None:
+    """The reverse of `peer_name`; None for any other name."""
     role, _, index = name.partition("-")
     if not (index.isascii() and index.isdigit()):
         return None
     if role == "syncer":
         return num_workers + int(index)
-    if role != "worker" or place_name(int(index), num_workers, num_syncers) != name:
+    if role != "worker" or peer_name(int(index), num_workers, num_syncers) != name:
         return None
     return int(index)
 
@@ -109,7 +109,7 @@ def issue(
     if num_syncers < 0:
         raise ConfigError(f"no syncers, or some, got {num_syncers}")
     places = range(num_workers + num_syncers)
-    names = [COORDINATOR, *(place_name(place, num_workers) for place in places)]
+    names = [COORDINATOR, *(peer_name(place, num_workers) for place in places)]
     alternatives = [_alternative(host) for host in hosts]
     present = sorted(p.name for p in folder.glob("*.pem")) if folder.is_dir() else []
     if present and not extend:

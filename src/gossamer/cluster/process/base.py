@@ -22,11 +22,11 @@ from gossamer.cluster.job import Job, Work
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
-from gossamer.cluster.process.wait_log import WaitNotes
+from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.remote import Home, UrlCopy
-from gossamer.cluster.storage.results import read_summary, set_results_aside
+from gossamer.cluster.storage.results import read_summary, supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
@@ -97,7 +97,7 @@ class Process(Participant):
     # --------------------------------------------------------------------------- what differs
 
     @abstractmethod
-    def _take_place(self, status: Status) -> None:
+    def _take_peer_id(self, status: Status) -> None:
         """Set `place` and what depends on it, in the run that the coordinator has."""
 
     @abstractmethod
@@ -180,7 +180,7 @@ class Process(Participant):
 
     def hangs(self) -> bool:
         """Return whether its training outlasts its end by a deadline, or at all if given up."""
-        patience_s = 0.0 if self._was_given_up and not self._in_method else self.job.deadline_s
+        patience_s = 0.0 if self._was_evicted and not self._in_method else self.job.deadline_s
         return self._trainer is not None and not self._trainer.idle.wait(patience_s)
 
     def _end_training(self) -> None:
@@ -205,7 +205,7 @@ class Process(Participant):
             state = main.result()
             if state is None:
                 raise self._too_late()
-            summary = await self._aside("writing its results", self._finish, state)
+            summary = await self._in_thread("writing its results", self._finish, state)
             await self._tell_finished(summary.get("failure") or "")
             return summary
         except asyncio.CancelledError as cancelled:
@@ -255,7 +255,7 @@ class Process(Participant):
             )
             await tell(timeout_s=RESTART_S)
         except TooLate:
-            set_results_aside(self.root, self.job.result, self._copies)
+            supersede_results(self.root, self.job.result, self._copies)
             raise
         except (OutOfSync, RunFailed):  # the work is done all the same
             return
@@ -297,15 +297,15 @@ class Process(Participant):
         """Find out which run this is, and listen; `stack` ends what is needed until the end."""
         status, line = await self._client.status(), self._link
         self.run_id = status.run_id
-        self._take_place(status)
+        self._take_peer_id(status)
         self._transport = GrpcTransport(
-            self.place, status.run_id, listen=line.listen, credentials=line.credentials,
+            self.peer_id, status.run_id, listen=line.listen, credentials=line.credentials,
             rate=line.rate, delay_s=line.delay_s, limits=self._limits(),
             num_workers=self.job.training.workers, num_syncers=self.job.method.num_syncers,
             copier=self._copier,
         )  # fmt: skip
         self._peers = Peers(
-            self.place, self._transport, lambda lost: self._events("lost", {"worker": lost})
+            self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})
         )
         self._address = await self._transport.start()
 
@@ -351,7 +351,7 @@ class Process(Participant):
         reply = await self._client.join(
             address=self._link.advertise or self._address,
             configuration=self.job.configuration,
-            worker=self.place,
+            worker=self.peer_id,
             role=self.role,
             run_id=offer.run_id,
             checkpoint_rounds=offer.numbers,
@@ -369,12 +369,12 @@ class Process(Participant):
     async def _entry(self) -> Entry:
         self._entered = entry = await super()._entry()
         if self._checkpoints is not None and entry.start != "over":
-            await self._aside("taking its folder over", self._checkpoints.take_over)
+            await self._in_thread("taking its folder over", self._checkpoints.take_over)
         if self._runs_home is not None and entry.start == "seed":
             option = "--out {}" if isinstance(self.job, Job) else 'folder="{}"'
             search = partial(restart_warning, option=option)
             known = self._runs_home, self.run_id, self.job.configuration
-            if warning := await self._aside("looking for earlier checkpoints", search, *known):
+            if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
                 self._warn(warning)
         return entry
 
@@ -389,9 +389,9 @@ class Process(Participant):
         if self._tape is None:
             process = {
                 "run_id": self.run_id,
-                "place": self.place,
+                "place": self.peer_id,
                 "role": self.role,
-                "life": self._transport.life.hex(),
+                "life": self._transport.process_id.hex(),
                 "workers": self.job.training.workers,
                 "syncers": self.job.method.num_syncers,
                 "rounds": self.job.training.rounds,
@@ -399,9 +399,9 @@ class Process(Participant):
                 "configuration": self.job.configuration,
             }
             self._tape = Tape(self.root / TAPE, process, self._warn)
-        ctx.course = self._tape
+        ctx.recorder = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
-        ways = {"beside": ctx.computes_beside, "estimates_tokens": ctx.estimates_tokens}
+        ways = {"beside": ctx.computes_in_thread, "estimates_tokens": ctx.estimates_tokens}
         return self._tape.part({**entry, **about, **ways})
 
     async def _leave(self, error: OutOfSync) -> None:
@@ -418,7 +418,7 @@ class Process(Participant):
                 async for view in self._client.watch(position):
                     self.apply(view)
             except OutOfSync as error:
-                await self._hear_out(error, incarnation)
+                await self._on_evicted(error, incarnation)
 
     async def _send(self, standing: Standing) -> None:
         """Report to the coordinator."""
@@ -426,11 +426,11 @@ class Process(Participant):
         try:
             await self._client.report(standing)
         except OutOfSync as error:
-            await self._hear_out(error, incarnation)
+            await self._on_evicted(error, incarnation)
 
-    async def _hear_out(self, error: OutOfSync, incarnation: int) -> None:
+    async def _on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Note that the others have given this process up; it may be told so many times."""
-        self.given_up(error, incarnation)
+        self.on_evicted(error, incarnation)
         await asyncio.sleep(self._report_every_s)
 
     async def _mind_reach(self) -> None:
@@ -439,18 +439,18 @@ class Process(Participant):
         Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
         """
         notes, loop = Notes(self.job.deadline_s), asyncio.get_running_loop()
-        waits, had_company_s = WaitNotes(self.role, self.job.deadline_s), loop.time()
+        waits, had_company_s = WaitLog(self.role, self.job.deadline_s), loop.time()
         while True:
             await asyncio.sleep(self._report_every_s)
             if not self._goes_on_alone():
                 self._client.check_reach()
             view = self._newest_view()
-            if self._in_method or not self._was_given_up or view.phase != "gathering":
+            if self._in_method or not self._was_evicted or view.phase != "gathering":
                 had_company_s = loop.time()
             elif loop.time() - had_company_s >= client.AWAY_PATIENCE_S:
                 raise self._left_alone()
             trains = self._in_method and bool(view.running_workers())
-            if self.place in view.leaving and not trains:
+            if self.peer_id in view.leaving and not trains:
                 self.stop()
                 raise Interrupted("stopped in order")
             if note := notes.due("" if self._in_method else view.note, loop.time()):
@@ -484,12 +484,12 @@ class Process(Participant):
                 self._warn(message)
             await asyncio.sleep(self._report_every_s)
 
-    async def _aside(self, what: str, work: Callable[..., R], *args: Any) -> R:
+    async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:
         """Do work of unknown length in the thread; the others wait for as long as it advances."""
         counted = partial(self.progress.run, what, work, *args)
         return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
 
-    async def _beside(self, work: Callable[[], R]) -> R:
+    async def _compute_in_thread(self, work: Callable[[], R]) -> R:
         """Do arithmetic in a thread; see `gossamer.comm.context.Context.compute`.
 
         It has ended when this returns or raises, so that it does not write to reused memory.
@@ -520,7 +520,7 @@ class Process(Participant):
             })  # fmt: skip
             await free
 
-    def _tell(self, kind: str, fields: dict[str, Any]) -> None:
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         self._events(kind, fields)
 
     def _warn(self, message: str) -> None:
@@ -536,14 +536,14 @@ class Process(Participant):
             step_time_s=job.step_time_s,
         )
         return WorkerContext(
-            worker=self.place,
+            worker=self.peer_id,
             num_workers=job.training.workers,
             num_rounds=job.training.rounds,
             seed=job.seed,
             deadline_s=job.deadline_s,
             replica=self._replica,
             trainer=self._trainer,
-            carrier=self._transport,
+            endpoint=self._transport,
             members=lambda: self._log,
             boundary=self._boundary,
             progress=self.progress,
@@ -556,6 +556,6 @@ class Process(Participant):
             present_syncers=lambda: self._newest_view().running_syncers(),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=self._beside if self._is_large else None,
-            carrier_copies=True,
+            beside=self._compute_in_thread if self._is_large else None,
+            endpoint_copies=True,
         )

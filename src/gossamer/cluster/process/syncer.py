@@ -18,7 +18,7 @@ from typing import Any
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.export import syncer_folder
 from gossamer.cluster.job import Job
-from gossamer.cluster.net.certs import place_name
+from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
@@ -68,7 +68,7 @@ class SyncerProcess(Process):
             )
         super().__init__(job.on_host(), link, events)
         self.index, self._home = index, Home(folder)
-        self.place = job.training.workers + index
+        self.peer_id = job.training.workers + index
         self._told_s = -math.inf
 
     def stop(self) -> None:
@@ -77,7 +77,7 @@ class SyncerProcess(Process):
         if self._in_method:
             self._events("stopped", self.totals())
 
-    def _take_place(self, status: Status) -> None:
+    def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name
         root = self._settle_at(self._home, name, stem=SyncerCheckpoints.stem)
         self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
@@ -118,9 +118,9 @@ class SyncerProcess(Process):
             return None
         self.progress.start_clock()
         init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
-        state = await self._aside("making its first state", init)
+        state = await self._in_thread("making its first state", init)
         if entry.start == "checkpoint":
-            state = await self._aside("loading a merge", self._checkpoints.load, state)
+            state = await self._in_thread("loading a merge", self._checkpoints.load, state)
             self._events("back", {"merge": entry.round})
         else:
             if entry.start == "learners":
@@ -131,7 +131,7 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
-        self.progress.rounds_completed = 1  # see `gossamer.membership.records.Seat`
+        self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
         return state
 
     async def _run_method(self, state: MethodState) -> None:
@@ -161,7 +161,7 @@ class SyncerProcess(Process):
     async def _save(self, state: MethodState) -> int:
         # For a small model one file is faster than a link for each part.
         parts = self.job.method.syncer_parts(state, self._replica.layout) if self._is_large else {}
-        return await self._aside("saving a merge", self._checkpoints.save, state, parts)
+        return await self._in_thread("saving a merge", self._checkpoints.save, state, parts)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Save a merge before its result is sent."""
@@ -195,7 +195,7 @@ class SyncerProcess(Process):
     @property
     def name(self) -> str:
         """Return its name, as its certificate has it."""
-        return place_name(self.place, self.job.training.workers)
+        return peer_name(self.peer_id, self.job.training.workers)
 
 
 def _digest(state: MethodState) -> str | None:

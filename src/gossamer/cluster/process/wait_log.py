@@ -7,7 +7,7 @@ from collections.abc import Hashable, Sequence
 from gossamer.membership.protocol import Busy, Peer
 
 
-class WaitNotes:
+class WaitLog:
     """Tells once of each work that a peer is busy with, and once of each peer that is slow.
 
     Args:

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.reservations import free_port, keep_place
+from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.export import read_vectors
 from gossamer.cluster.job import Job, Work
 from gossamer.cluster.net.channels import ProcessLink
@@ -20,11 +20,11 @@ from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import FINAL, read_summary, write_summary
-from gossamer.cluster.storage.tensor_file import Aside
+from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import places_of, settle, shared_tensors
+from gossamer.comm.state import settle, shared_tensors, tensors_by_name
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import PEERS_SHOWN, Entry, Standing, Status
 from gossamer.membership.records import Offer
@@ -54,7 +54,7 @@ class WorkerProcess(Process, Worker):
     """
 
     finished = "did the last round"
-    hears_signals = False  # in a user's program: they call `end_after_round`
+    handles_signals = False  # in a user's program: they call `end_after_round`
 
     _checkpoints: WorkerCheckpoints | None = None
 
@@ -69,7 +69,7 @@ class WorkerProcess(Process, Worker):
         digests: bool = True,
         journal: bool = False,
     ) -> None:
-        Process.__init__(self, job, link, self._hear)
+        Process.__init__(self, job, link, self._on_event)
         self._home = None if folder is None else Home.of(folder)
         self._wanted, self._kept, self._digests = worker, 0, digests
         self._listener, self._keeps_journal = events, journal
@@ -87,7 +87,7 @@ class WorkerProcess(Process, Worker):
     @property
     def worker(self) -> int:
         """Return its index."""
-        return self.place
+        return self.peer_id
 
     # ------------------------------------------------------------------------------ start and end
 
@@ -115,31 +115,31 @@ class WorkerProcess(Process, Worker):
         if self._wanted is None:
             # Others may ask for a place before this process has joined.
             line = self._link
-            place, holder = await keep_place(
+            peer_id, holder = await reserve_index(
                 self._client, listen=line.listen, advertise=line.advertise
             )
-            self._kept = place.worker
+            self._kept = peer_id.worker
             stack.enter_context(holder)
             free_port(holder, line.listen)
         await super()._open(stack)
 
-    def _take_place(self, status: Status) -> None:
+    def _take_peer_id(self, status: Status) -> None:
         """Take the place wanted, or the one reserved."""
-        self.place = self._kept if self._wanted is None else self._wanted
-        self.index = self._replica.worker = self.place
+        self.peer_id = self._kept if self._wanted is None else self._wanted
+        self.index = self._replica.worker = self.peer_id
         self._others_train = status.phase == "running"
         if self._home is not None:
-            name, stem = f"worker-{self.place:03d}", WorkerCheckpoints.stem
+            name, stem = f"worker-{self.peer_id:03d}", WorkerCheckpoints.stem
             root = self._settle_at(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
             if self._keeps_journal:
                 self._journal = Journal(root, self._about_run(), self._warn)
-        self._donor = Donor(self.place, self._pack_aside, self._reassign)
+        self._donor = Donor(self.peer_id, self._pack_aside, self._reassign)
 
     def _about_run(self) -> dict[str, Any]:
         return {
             "method": self.job.method.name,
-            "worker": self.place,
+            "worker": self.peer_id,
             "workers": self.job.training.workers,
             "rounds": self.job.training.rounds,
             "seed": self.job.seed,
@@ -149,10 +149,10 @@ class WorkerProcess(Process, Worker):
             "recipe": dict(self.job.recipe) if isinstance(self.job, Job) else None,
         }
 
-    def _hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Add an event to the journal, and pass it on."""
         if self._journal is not None:
-            self._journal.hear(kind, fields)
+            self._journal.on_event(kind, fields)
         self._listener(kind, fields)
 
     def _offer(self) -> Offer:
@@ -199,7 +199,7 @@ class WorkerProcess(Process, Worker):
                 **progress.of_waiting(),
                 **progress.of_failures(),
                 unreached=self._transport.unreached,
-                saves_at_signal=self._saves_and_ends or (self.hears_signals and self._is_unsaved),
+                saves_at_signal=self._saves_and_ends or (self.handles_signals and self._is_unsaved),
                 loss=progress.loss,
                 utilization=progress.utilization(),
                 blocked_s=progress.blocked_s(),
@@ -241,7 +241,7 @@ class WorkerProcess(Process, Worker):
             finally:
                 await self._finish_writing()
         if average is not None:
-            await self._aside("loading the final average", self._load_average, average)
+            await self._in_thread("loading the final average", self._load_average, average)
         elif ends_with_average:
             await self._run_as_member(self._average_models())
             await self._settle()
@@ -286,14 +286,14 @@ class WorkerProcess(Process, Worker):
         return path if is_same_run and is_same_round and path.is_file() else None
 
     def _load_average(self, path: Path) -> None:
-        places = places_of(self._replica, {}).values()
-        for place, values in zip(places, read_vectors(path), strict=True):
-            place.copy_(values)
+        places = tensors_by_name(self._replica, {}).values()
+        for peer_id, values in zip(places, read_vectors(path), strict=True):
+            peer_id.copy_(values)
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
         self._transport.inbox.extender = ctx.patience = Patience(
-            self.place,
+            self.peer_id,
             ctx.deadline,
             self.progress,
             send=self._transport.dispatch,
@@ -310,7 +310,7 @@ class WorkerProcess(Process, Worker):
 
     async def _begin(self) -> MethodState:
         if self.progress.began_s is not None or self._took_donation:
-            await self._aside("building its model again", self._start_afresh)
+            await self._in_thread("building its model again", self._start_afresh)
         assert self._ctx is not None
         if self.job.starts_differ:
             await share_start(self._ctx, self._log.of_round(0).workers)
@@ -336,7 +336,7 @@ class WorkerProcess(Process, Worker):
             return state
 
         self._saved_round = round_index
-        return await self._aside("loading a checkpoint", load)
+        return await self._in_thread("loading a checkpoint", load)
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
         if self._checkpoints is not None:
@@ -347,7 +347,7 @@ class WorkerProcess(Process, Worker):
                     self._moments_of = checkpoints.load_moments(self._replica)
                 return checkpoints.set_aside(after=entry.round)
 
-            kept = await self._aside("reading its own checkpoints", take_over)
+            kept = await self._in_thread("reading its own checkpoints", take_over)
             if kept is not None:
                 self._warn(
                     f"the run goes on from round {entry.round}, before this worker's newest "
@@ -362,13 +362,17 @@ class WorkerProcess(Process, Worker):
 
     async def _told_digest(self, state: MethodState) -> str | None:
         """Return the digest for an event; None where events have none."""
-        return await self._beside(lambda: self.state_digest(state)) if self._digests else None
+        return (
+            await self._compute_in_thread(lambda: self.state_digest(state))
+            if self._digests
+            else None
+        )
 
     # --------------------------------------------------------------------------------- boundaries
 
     async def _pack_aside(self, state: MethodState) -> Donation:
         """Copy the state, beside the event loop."""
-        return await self._aside("copying its state for a joiner", self._pack, state)
+        return await self._in_thread("copying its state for a joiner", self._pack, state)
 
     def _pack(self, state: MethodState) -> Donation:
         """Copy the state to disk if there is room, as it is large and takes long to send."""
@@ -379,7 +383,7 @@ class WorkerProcess(Process, Worker):
             return pack(self._replica, state, self.job.moments, rounded=rounded, keep=keep)
 
         try:
-            return pack_by(lambda parts: Aside(folder, parts).reads())
+            return pack_by(lambda parts: TemporaryTensors(folder, parts).reads())
         except OSError:  # full, which the next checkpoint reports; the joiner gets it all the same
             return pack_by(in_memory)
 
@@ -437,7 +441,7 @@ class WorkerProcess(Process, Worker):
         size = sum(tensor.nbytes for tensor in snapshot.tensors.values())
         if size * self.job.training.workers > (free_host_bytes() or 0) / 2:  # all may be here
             return None
-        return await self._aside("copying its state for a checkpoint", snapshot.copied)
+        return await self._in_thread("copying its state for a checkpoint", snapshot.copied)
 
     async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
         """Write a checkpoint, then report its round: listeners count on finding it."""
@@ -458,7 +462,7 @@ class WorkerProcess(Process, Worker):
         """Write a checkpoint now, if this worker has a folder."""
         if self._checkpoints is not None:
             saved = self._replica, state, self.left_out
-            work = self._aside("saving a checkpoint", self._checkpoints.save, *saved)
+            work = self._in_thread("saving a checkpoint", self._checkpoints.save, *saved)
             await self._written(work, state.rounds_completed, is_last=is_last)
 
     async def _written(

@@ -24,11 +24,11 @@ from gossamer.comm.state import (
     S,
     below,
     moments_of,
-    places_of,
     progress_of,
     set_progress,
     state_scalars,
     state_tensors,
+    tensors_by_name,
     with_tensors,
 )
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
@@ -46,7 +46,7 @@ from gossamer.utils.checkpoint_folders import (
     remove,
     seal,
     sweep,
-    written_aside,
+    written_atomically,
 )
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -73,7 +73,7 @@ class Snapshot(NamedTuple):
         cls, replica: Replica, state: MethodState, left_out: Sequence[int] = ()
     ) -> Snapshot:
         """Return the boundary before round `state.rounds_completed`; the tensors are no copies."""
-        tensors = places_of(replica, state_tensors(state)) | moments_of(replica)
+        tensors = tensors_by_name(replica, state_tensors(state)) | moments_of(replica)
         document = {
             "state": state_scalars(state),
             "left_out": list(left_out),
@@ -246,7 +246,7 @@ class Checkpoints:
             **document,
         }
         try:
-            with written_aside(folder) as aside:
+            with written_atomically(folder) as aside:
                 write_tensors(aside / self.file, tensors)
                 checksums = seal(aside, document, self._write_parts(number, aside, parts))
                 self._check_owner()  # writing takes long, and longer if the process was frozen
@@ -324,7 +324,7 @@ class WorkerCheckpoints(Checkpoints):
         check_model(document.get("model", replica.model), replica.model, str(path))
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})  # the saved moments need their room
-        others = _read_into(path, saved, places_of(replica, state_tensors(blank)))
+        others = _read_into(path, saved, tensors_by_name(replica, state_tensors(blank)))
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
         if replica.optimizer is not None:

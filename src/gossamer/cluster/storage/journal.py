@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.totals import Book
+from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.errors import UnknownVersion
 from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 
@@ -32,12 +32,12 @@ class Journal:
     def __init__(self, root: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
         self.path = root / "metrics.jsonl"
         self._about, self._warn = about, warn
-        self._book: Book | None = None
+        self._totals: RoundTotals | None = None
         self._has_failed = False
         self.earlier_loss: float | None = None
         """The loss of the last round that earlier processes of this worker did."""
 
-    def hear(self, kind: str, fields: dict[str, Any]) -> None:
+    def on_event(self, kind: str, fields: dict[str, Any]) -> None:
         """Take note of an event of the worker's."""
         try:
             self._note(kind, fields)
@@ -47,24 +47,24 @@ class Journal:
                 self._warn(f"cannot write {self.path}: {error}; the run goes on without it")
 
     def _note(self, kind: str, fields: dict[str, Any]) -> None:
-        if self._book is None:
+        if self._totals is None:
             if kind not in ("joined", "boundary"):  # it has no state yet, and may never have
                 return
             rounds = [event for event in self._reopened() if event["kind"] == "round"]
             self.earlier_loss = rounds[-1].get("train_loss") if rounds else None
             self._write("start", self._about)
-            self._book = Book(1, rounds[-1] if rounds else None)
+            self._totals = RoundTotals(1, rounds[-1] if rounds else None)
         if kind in KEPT:
-            self._write(kind, {"time_s": self._book.time_s(time.monotonic()), **fields})
+            self._write(kind, {"time_s": self._totals.time_s(time.monotonic()), **fields})
         if kind == "joined":  # what the others did without it is none of its rounds
-            self._book.rounds_told = max(self._book.rounds_told, fields["round"])
+            self._totals.rounds_told = max(self._totals.rounds_told, fields["round"])
         if kind == "boundary":
             now_s = time.monotonic()
-            self._book.boundary(0, fields, now_s)
+            self._totals.boundary(0, fields, now_s)
             if (activity := fields.get("activity")) is not None:
                 about = {"worker": self._about["worker"], "round": fields["round"]}
-                self._write("activity", {**about, "time_s": self._book.time_s(now_s), **activity})
-            for event in self._book.complete([0], now_s):
+                self._write("activity", {**about, "time_s": self._totals.time_s(now_s), **activity})
+            for event in self._totals.complete([0], now_s):
                 self._write("round", event)
 
     def _reopened(self) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ def read_summary(root: Path) -> dict[str, Any]:
     return summary if isinstance(summary, dict) else {}
 
 
-def set_results_aside(root: Path | None, model: str, copies: UrlCopy | None) -> None:
+def supersede_results(root: Path | None, model: str, copies: UrlCopy | None) -> None:
     """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
     names = (model, FINAL, SUMMARY)
     if root is not None:

@@ -17,7 +17,7 @@ from typing import Any
 from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
 from gossamer.cluster.storage.results import FINAL, read_summary
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.records import Seat, rounds_to_go_on_from
+from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 
 _log = logging.getLogger(__name__)
@@ -213,10 +213,10 @@ def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
             _log.warning("no worker has a sound result: %s", finals[0].failure)
         return [model for model in finals if not model.failure] or finals
     checkpoints = [model for model in known if not model.is_final]
-    seats = {model.worker: Seat(model.worker, "worker") for model in checkpoints}
+    seats = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}
     for model in checkpoints:
         seats[model.worker].checkpoint_rounds += (model.rounds or 0,)
-    rounds = rounds_to_go_on_from(seats.values(), num_rounds=last, in_step=True) or {}
+    rounds = rounds_to_resume_from(seats.values(), num_rounds=last, in_step=True) or {}
     return [model for model in checkpoints if rounds.get(model.worker) == model.rounds]
 
 

@@ -44,7 +44,7 @@ HOPS = 16  # of the event loop, in which all tasks that an event wakes have run
 
 
 class Tape:
-    """Writes a process's events down; implements `gossamer.runtime.interfaces.Course`.
+    """Writes a process's events down; implements `gossamer.runtime.interfaces.Recorder`.
 
     Args:
         path: the file; a process that comes back goes on with it.
@@ -144,7 +144,7 @@ class Tape:
     def now(self) -> float:
         return self._now_us / 1e6
 
-    async def hear(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
         with self._turns.asking() as asked:
             try:
                 result = await work
@@ -185,7 +185,7 @@ class Tape:
         self._tell({"at": completed, "sum": checksum})
         self._note(("boundary",), waited=waited)
 
-    def look(self, key: Key, value: R) -> R:
+    def record_value(self, key: Key, value: R) -> R:
         if self._views.get(key) != value:
             self._views[key] = value
             self._note(key, waited=False, outcome=value)
@@ -195,9 +195,9 @@ class Tape:
         letter = take()
         if letter is not None:
             outcome: object = letter.step
-            if self._lives.get(letter.src) != letter.life:
-                self._lives[letter.src] = letter.life
-                outcome = [letter.step, letter.life.hex()]
+            if self._lives.get(letter.src) != letter.process_id:
+                self._lives[letter.src] = letter.process_id
+                outcome = [letter.step, letter.process_id.hex()]
             self._note(key, waited=False, outcome=outcome)
         return letter
 

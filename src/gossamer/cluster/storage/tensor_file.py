@@ -77,7 +77,7 @@ def _close(handle: int) -> None:
     CLOSES.submit(os.close, handle)
 
 
-class Aside:
+class TemporaryTensors:
     """Tensors in a temporary file without a name, which is deleted with this object.
 
     Args:

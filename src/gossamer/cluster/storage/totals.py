@@ -48,7 +48,7 @@ class Totals:
         )
 
 
-class Book:
+class RoundTotals:
     """The rounds of a run, each complete when all who take part have done it.
 
     Args:

@@ -21,7 +21,7 @@ import grpc
 from grpc import aio
 from torch import Tensor
 
-from gossamer.cluster.net.certs import Credentials, place_name, protected_address
+from gossamer.cluster.net.certs import Credentials, peer_name, protected_address
 from gossamer.cluster.net.channels import new_server
 from gossamer.cluster.net.revocations import newer_editions
 from gossamer.cluster.transport.copier import Copier, Copy
@@ -32,7 +32,7 @@ from gossamer.cluster.transport.pacing import Line
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
-from gossamer.cluster.transport.wire import ID_BYTES, NO_LIFE, Header
+from gossamer.cluster.transport.wire import ID_BYTES, NO_PROCESS_ID, Header
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
@@ -56,7 +56,7 @@ class GrpcTransport(Transport, Mail):
         limits: what others may ask of me.
         rate: bytes per second each way, to play a thin line; None: as fast as it goes.
         delay_s: one-way delay to play.
-        num_workers, num_syncers: of the run, see `place_name`.
+        num_workers, num_syncers: of the run, see `peer_name`.
         copier: copies payloads from and to a device; None: they are in host memory.
 
     Raises `ConfigError` where plain text would leave this machine. `start` first; everything is
@@ -79,7 +79,7 @@ class GrpcTransport(Transport, Mail):
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
-        self._name_of = partial(place_name, num_workers=num_workers, num_syncers=num_syncers)
+        self._name_of = partial(peer_name, num_workers=num_workers, num_syncers=num_syncers)
         if credentials is not None and credentials.name != self._name_of(worker):
             named = self._name_of(worker).replace("-", " ")
             raise ConfigError(f"{named} was given the certificate of {credentials.name}")
@@ -89,7 +89,7 @@ class GrpcTransport(Transport, Mail):
         self._limits = limits or Limits()
         self._copier = copier
         self.counters = Counters()
-        self.life = os.urandom(ID_BYTES)
+        self.process_id = os.urandom(ID_BYTES)
         self.inbox = Inbox(worker, self._limits)
         self.mailbox = LetterInbox(worker, self._limits)
         self.letters = LetterOutbox(self._start_letter)
@@ -113,7 +113,7 @@ class GrpcTransport(Transport, Mail):
         """Listen; returns the address, "host:port". Raises `ConfigError` where it is not free."""
         check(self._server is None, "a transport is started once")
         receiver = Receiver(
-            self.worker, self.run_id, self.life, self._limits, self.inbox, self.mailbox, self._down,
+            self.worker, self.run_id, self.process_id, self._limits, self.inbox, self.mailbox, self._down,
             self._delay_s, self.counters, self._credentials is not None, self._name_of, self._peer,
             self._copier,
         )  # fmt: skip
@@ -195,7 +195,7 @@ class GrpcTransport(Transport, Mail):
         """Take a worker's address, HOST:PORT. Raises `ConfigError` for plain text to elsewhere."""
         protected_address(address, self._credentials)
         peer = self._peer(worker)
-        peer.life = NO_LIFE
+        peer.process_id = NO_PROCESS_ID
         if peer.address != address:
             peer.address = address
             self._spawn(peer.close())
@@ -233,7 +233,7 @@ class GrpcTransport(Transport, Mail):
         return Header(
             run_id=self.run_id, sender=self.worker, receiver=message.dst, tag=message.tag,
             dtype=payload.dtype, shape=tuple(payload.shape), traffic=message.traffic,
-            message_id=os.urandom(ID_BYTES), sender_life=self.life, note=message.note,
+            message_id=os.urandom(ID_BYTES), sender_process_id=self.process_id, note=message.note,
         )  # fmt: skip
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
@@ -262,7 +262,7 @@ class GrpcTransport(Transport, Mail):
         """See `Transport.peer_back`; `set_peer` as well where it is elsewhere."""
         self.inbox.peer_back(worker)
         self.mailbox.peer_back(worker)
-        self._peer(worker).life = NO_LIFE
+        self._peer(worker).process_id = NO_PROCESS_ID
 
     def peer_finished(self, worker: int) -> None:
         """Note that a peer has finished; waits for more of its messages raise `OutOfSync`."""
@@ -286,9 +286,9 @@ class GrpcTransport(Transport, Mail):
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         return await self.mailbox.mail(seen, timeout)
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake the tasks that wait for letters, as a worker has joined or left."""
-        self.mailbox.tell()
+        self.mailbox.notify()
 
     def begin_letters(self) -> None:
         """Forget letters of this process's part before: it takes part anew."""

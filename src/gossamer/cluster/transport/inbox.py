@@ -17,14 +17,14 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.wire import Header, Reason, Refused
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
-from gossamer.runtime.mailbox import Key, Mailbox, Parcel
+from gossamer.runtime.mailbox import Incoming, Key, Mailbox
 from gossamer.utils.host_memory import returned_memory
 
 _CONTROL_UNTAKEN = 16 << 20
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
-class IncomingMessage(Parcel):
+class IncomingMessage(Incoming):
     """A message that comes in pieces.
 
     While it has no memory (`raw`), its bytes are left on the way.
@@ -82,14 +82,14 @@ class Inbox(Mailbox[IncomingMessage]):
             raise Refused(
                 Reason.GONE, f"worker {self._worker} takes worker {header.sender} for gone"
             )
-        entry = self._parcels.get(key)
+        entry = self._incoming.get(key)
         if entry is not None and entry.header.message_id == header.message_id:
             return self._again(entry, header)
         if self.refusal(*key) is not None:
             raise Refused(Reason.LATE, f"worker {self._worker} no longer waits for this message")
         if self._withdrawn.get(key) == header.message_id:
             raise Refused(Reason.WITHDRAWN, f"worker {header.sender} gave the transfer up")
-        if entry is not None and entry.header.sender_life == header.sender_life:
+        if entry is not None and entry.header.sender_process_id == header.sender_process_id:
             raise Refused(Reason.REPLAY, f"another message has this tag: {header.tag}")
         if entry is not None:  # of the sender's life before this one
             self._drop(entry, Refused(Reason.LIFE, f"worker {header.sender} started again"))
@@ -146,7 +146,7 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def _let_in(self) -> None:
         """Admit what has room now."""
-        for entry in list(self._parcels.values()):
+        for entry in list(self._incoming.values()):
             if entry.is_held and entry.admitted is not None and self._has_room(entry):
                 self._allocate(entry)
 
@@ -185,7 +185,7 @@ class Inbox(Mailbox[IncomingMessage]):
         """
         key = (header.sender, header.tag)
         error = Refused(Reason.WITHDRAWN, f"worker {header.sender} gave the transfer up")
-        entry = self._parcels.get(key)
+        entry = self._incoming.get(key)
         if entry is not None:
             same = entry.header.message_id == header.message_id
             if same:
@@ -215,7 +215,7 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def _drop(self, entry: IncomingMessage, error: CommError) -> None:
         """Forget an entry altogether."""
-        self._counts[entry.key[0]] -= self._parcels.get(entry.key) is entry
+        self._counts[entry.key[0]] -= self._incoming.get(entry.key) is entry
         super()._drop(entry, error)
 
     def _forget_taken(self, entry: IncomingMessage) -> None:
@@ -253,7 +253,7 @@ class Inbox(Mailbox[IncomingMessage]):
         """Refuse everything from now on, and fail what waits."""
         self._closing = True
         error = Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
-        for entry in list(self._parcels.values()):
+        for entry in list(self._incoming.values()):
             self._drop(entry, error)
         for waiter in list(self._waiting.values()):
             if not waiter.done():
@@ -262,7 +262,7 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def knows_of(self, src: int, tag: Tag) -> bool:
         """Return whether some of a message has come that is still to be taken."""
-        entry = self._parcels.get((src, tag))
+        entry = self._incoming.get((src, tag))
         return entry is not None and (entry.received > 0 or entry.state == "arrived")
 
     def untaken_bytes(self, worker: int) -> int:

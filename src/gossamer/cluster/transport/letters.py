@@ -73,10 +73,10 @@ class LetterInbox(Letterbox):
     def _check_life(self, header: Header) -> None:
         """Let a new process count from the beginning. Raises `Refused` for letters of the old."""
         present, former = self._lives.get(header.sender, (b"", b""))
-        if header.sender_life not in (present, former):
-            self._lives[header.sender] = header.sender_life, present
+        if header.sender_process_id not in (present, former):
+            self._lives[header.sender] = header.sender_process_id, present
             self.count_anew(header.sender)
-        elif header.sender_life == former:
+        elif header.sender_process_id == former:
             raise Refused(Reason.LIFE, f"worker {header.sender} has started again")
 
     def untaken_bytes(self, sender: int) -> int:
@@ -106,7 +106,9 @@ class LetterInbox(Letterbox):
         check(payload is not None, "a letter that has arrived has a payload")
         assert payload is not None
         self._forget(entry)
-        letter = Letter(key[0], header.tag.step, header.note or (), payload, header.sender_life)
+        letter = Letter(
+            key[0], header.tag.step, header.note or (), payload, header.sender_process_id
+        )
         if not self.put(key, letter):
             raise self._late()
         entry.state, entry.stop = "taken", None
@@ -141,13 +143,13 @@ class LetterInbox(Letterbox):
         self._lost.add(worker)
         for entry in [e for e in self._coming.values() if e.key[0] == worker]:
             self.fail(entry, PeerLost(f"worker {worker} is gone"))
-        self.tell()
+        self.notify()
 
     def peer_back(self, worker: int) -> None:
         """Note that a peer is back, perhaps in the same process; it counts from the beginning."""
         self._lost.discard(worker)
         self.count_anew(worker)
-        self.tell()
+        self.notify()
 
     def begin(self) -> None:
         """Forget what has come: this process takes part anew, and that was for its part before."""

@@ -34,7 +34,7 @@ from gossamer.cluster.transport.sender import (
 )
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
-    NO_LIFE,
+    NO_PROCESS_ID,
     ORDINARY,
     Header,
     Reason,
@@ -93,7 +93,7 @@ class Receiver:
 
     worker: int
     run_id: str
-    life: bytes
+    process_id: bytes
     limits: Limits
     inbox: Box
     mailbox: Box
@@ -206,7 +206,7 @@ class Receiver:
                 Reason.SIZE,
                 f"{header.num_bytes} bytes; at most {self.limits.payload_max:.0f} are taken",
             )
-        if header.receiver_life not in (NO_LIFE, self.life):
+        if header.receiver_process_id not in (NO_PROCESS_ID, self.process_id):
             raise Refused(Reason.LIFE, f"worker {self.worker} has started again")
         return header
 
@@ -220,7 +220,7 @@ class Receiver:
             patience_s = self.limits.keepalive / 4
         if entry.error is not None:
             raise refusal_of(entry)
-        await stream.open(self._reply(context, Reply("go", entry.received, self.life)))
+        await stream.open(self._reply(context, Reply("go", entry.received, self.process_id)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         route = self.route_to(entry.header.sender)
         route.answers()  # connects, so that the answer is known if this transfer stalls

@@ -14,7 +14,7 @@ from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import host_name
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
-from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_LIFE
+from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
 EAGER_BYTES_MAX = 4 << 20
@@ -41,7 +41,7 @@ class Route:
         self._credentials, self._limits = credentials, limits
         self.address: str | None = None
         self.edition = 0
-        self.life = NO_LIFE
+        self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}

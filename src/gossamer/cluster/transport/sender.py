@@ -17,7 +17,7 @@ from gossamer.cluster.transport.pacing import Line, Turn, Watchdog
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
-    NO_LIFE,
+    NO_PROCESS_ID,
     Header,
     Reason,
     Refused,
@@ -260,7 +260,7 @@ class Sending:
         channel = self._route.channel(self._control)
         if channel is None:
             raise _Broken(f"no address is known for worker {self._route.worker}")
-        header = replace(self.header, receiver_life=self._route.life, retry=self._begun)
+        header = replace(self.header, receiver_process_id=self._route.process_id, retry=self._begun)
         self._sender.counters.retries += self._begun
         self._go = asyncio.get_running_loop().create_future()
         self._begun, self.is_written = True, False
@@ -310,8 +310,8 @@ class Sending:
                 return reply
             if reply.kind == "go":
                 self._give_back()
-                if self._route.life == NO_LIFE:
-                    self._route.life = reply.life
+                if self._route.process_id == NO_PROCESS_ID:
+                    self._route.process_id = reply.process_id
                 if not self._go.done():
                     self._go.set_result(reply.num_bytes)
                 if reply.num_bytes <= self._moved:

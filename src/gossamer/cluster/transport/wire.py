@@ -38,7 +38,7 @@ DIMENSIONS_MAX = 64  # as torch has it
 NOTE_NUMBERS_MAX = 255
 ID_BYTES = 16  # of a message, and of one life of a worker
 _ELEMENTS_MAX = 1 << 48
-NO_LIFE = bytes(ID_BYTES)
+NO_PROCESS_ID = bytes(ID_BYTES)
 
 _MAGIC = b"GSSM"
 _START = struct.Struct(">4sH")  # magic, version: the same in every version of the protocol
@@ -104,7 +104,7 @@ class Header:
         traffic: how it is treated.
         message_id: 16 random bytes; the same when the transport tries again.
         sender_life, receiver_life: 16 random bytes for each start of a worker's process; the
-            receiver's is `NO_LIFE` until it has said it.
+            receiver's is `NO_PROCESS_ID` until it has said it.
         retry: the transport tries again because the connection broke.
         note: of a letter (`gossamer.comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
     """
@@ -117,8 +117,8 @@ class Header:
     shape: tuple[int, ...]
     traffic: Traffic
     message_id: bytes
-    sender_life: bytes
-    receiver_life: bytes = NO_LIFE
+    sender_process_id: bytes
+    receiver_process_id: bytes = NO_PROCESS_ID
     retry: bool = False
     note: tuple[int, ...] | None = None
 
@@ -156,8 +156,8 @@ def pack_header(header: Header) -> bytes:
             *header.tag[1:],
             header.num_bytes,
             header.message_id,
-            header.sender_life,
-            header.receiver_life,
+            header.sender_process_id,
+            header.receiver_process_id,
         )
         body += struct.pack(f">{len(header.shape)}Q", *header.shape)
         if header.note is not None:
@@ -190,7 +190,7 @@ def parse_header(frame: bytes) -> Header:
     if zlib.crc32(body) != checksum:
         raise Refused(Reason.MALFORMED, "the header's checksum differs")
     flags, code, num_dims, sender, receiver, *rest = _FIXED.unpack_from(body, _START.size)
-    *numbers, num_bytes, message_id, sender_life, receiver_life = rest
+    *numbers, num_bytes, message_id, sender_process_id, receiver_process_id = rest
     if flags & ~(_CONTROL | _RETRY | _LETTER) or code not in DTYPES or num_dims > DIMENSIONS_MAX:
         raise Refused(Reason.MALFORMED, f"{flags=}, dtype {code}, {num_dims} dimensions")
     if min(numbers) < 0:
@@ -212,8 +212,8 @@ def parse_header(frame: bytes) -> Header:
         shape=shape,
         traffic=CONTROL if flags & _CONTROL else PAYLOAD,
         message_id=message_id,
-        sender_life=sender_life,
-        receiver_life=receiver_life,
+        sender_process_id=sender_process_id,
+        receiver_process_id=receiver_process_id,
         retry=bool(flags & _RETRY),
         note=note,
     )
@@ -312,7 +312,7 @@ class Reply:
 
     kind: str
     num_bytes: int = 0
-    life: bytes = NO_LIFE
+    process_id: bytes = NO_PROCESS_ID
     reason: Reason = Reason.PROTOCOL
     text: str = ""
 
@@ -320,7 +320,7 @@ class Reply:
 def pack_reply(reply: Reply) -> bytes:
     """The frame of a reply."""
     if reply.kind == "go":
-        return b"G" + struct.pack(">Q16s", reply.num_bytes, reply.life)
+        return b"G" + struct.pack(">Q16s", reply.num_bytes, reply.process_id)
     if reply.kind == "progress":
         return b"P" + struct.pack(">Q", reply.num_bytes)
     if reply.kind == "accepted":
@@ -333,8 +333,8 @@ def parse_reply(frame: bytes) -> Reply:
     """The reply in `frame`. Raises `Refused` for anything else."""
     kind, rest = frame[:1], frame[1:]
     if kind == b"G" and len(rest) == 8 + ID_BYTES:
-        num_bytes, life = struct.unpack(">Q16s", rest)
-        return Reply("go", num_bytes, life)
+        num_bytes, process_id = struct.unpack(">Q16s", rest)
+        return Reply("go", num_bytes, process_id)
     if kind == b"P" and len(rest) == 8:
         return Reply("progress", struct.unpack(">Q", rest)[0])
     if kind == b"A" and not rest:

@@ -72,7 +72,7 @@ class Letter:
     step: int
     note: tuple[int, ...]
     payload: Tensor
-    life: bytes = b""
+    process_id: bytes = b""
 
 
 class Mail(Protocol):

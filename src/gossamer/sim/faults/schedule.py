@@ -271,9 +271,9 @@ def _as_partition(fault: Partition, num_workers: int) -> tuple[Window, list[int]
 def _disjoint(windows: Sequence[Window], start_ns: int, end_ns: int) -> list[Window]:
     """Clip to [start_ns, end_ns) and resolve overlaps; neighbours of equal factor are joined."""
     clipped = [Window(max(w.start_ns, start_ns), min(w.end_ns, end_ns), w.factor) for w in windows]
-    cuts = sorted({ns for w in clipped for ns in (w.start_ns, w.end_ns)})
+    boundaries = sorted({ns for w in clipped for ns in (w.start_ns, w.end_ns)})
     pieces: list[Window] = []
-    for left, right in itertools.pairwise(cuts):
+    for left, right in itertools.pairwise(boundaries):
         factors = [w.factor for w in clipped if w.start_ns <= left < w.end_ns]
         if not factors:
             continue

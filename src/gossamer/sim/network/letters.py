@@ -61,15 +61,15 @@ class SimLetters:
     def __init__(
         self,
         network: SimNetwork,
-        num_places: int,
+        num_peers: int,
         is_alive: Callable[[int], bool],
     ) -> None:
         self._network, self._is_alive = network, is_alive
-        self.boxes = [Letterbox() for _ in range(num_places)]
+        self.boxes = [Letterbox() for _ in range(num_peers)]
         self._flying: dict[Flow, Posted] = {}
         self._leaving: dict[tuple[int, LetterKey], Flow] = {}  # by receiver: the newest
         self._snapshot = 0  # the newest that was begun
-        self._saved = [0] * num_places  # the newest that each place has saved its state for
+        self._saved = [0] * num_peers  # the newest that each place has saved its state for
         self._noted: list[Posted] | None = None  # sent before their sender's part of the newest
 
     def send(self, src: int, letter: Outgoing, num_bytes: int, was_had: bool = False) -> None:
@@ -115,10 +115,10 @@ class SimLetters:
         came = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
         self.boxes[dst].put(posted.key, came)
 
-    def gone(self, place: int) -> None:
+    def gone(self, peer_id: int) -> None:
         """Forget what a process had, and what is on its way from and to it."""
-        self.boxes[place].clear()
-        for flow in [f for f in self._flying if place in (f.src, f.dst)]:
+        self.boxes[peer_id].clear()
+        for flow in [f for f in self._flying if peer_id in (f.src, f.dst)]:
             del self._flying[flow]
             self._network.cancel(flow)
 
@@ -131,9 +131,9 @@ class SimLetters:
         for posted in self._noted:
             posted.before = posted.flow.snapshot()
 
-    def mark_saved(self, place: int) -> None:
+    def mark_saved(self, peer_id: int) -> None:
         """Note that a place has saved its state for the newest snapshot."""
-        self._saved[place] = self._snapshot
+        self._saved[peer_id] = self._snapshot
 
     def end_snapshot(self) -> tuple[list[dict[str, Any]], dict[str, Tensor]]:
         """Return the letters of the snapshot as JSON, and their payloads by position."""

@@ -249,10 +249,10 @@ class SimNetwork:
         now_ns, up = self._loop.time_ns(), self._faults.link_up
         return up(first, second, now_ns) and up(second, first, now_ns)
 
-    def bytes_moved(self, place: int) -> int:
+    def bytes_moved(self, peer_id: int) -> int:
         """Return the bytes that have moved to or from a place."""
-        now_ns, own = self._loop.time_ns(), (f for f in self._active if place in (f.src, f.dst))
-        return self._through[place] + sum(flow.bytes_moved(now_ns) for flow in own)
+        now_ns, own = self._loop.time_ns(), (f for f in self._active if peer_id in (f.src, f.dst))
+        return self._through[peer_id] + sum(flow.bytes_moved(now_ns) for flow in own)
 
     def active_flows(self) -> list[Flow]:
         """Flows whose `on_done` is still to come, in an order of their content."""

@@ -19,7 +19,7 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
-from gossamer.runtime.mailbox import Mailbox, Parcel
+from gossamer.runtime.mailbox import Incoming, Mailbox
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network.links import Flow, SimNetwork
 from gossamer.utils.tensors import is_finite
@@ -56,11 +56,11 @@ def digest(payload: Tensor, traffic: Traffic) -> int:
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
-class SimMessage(Parcel):
+class SimMessage(Incoming):
     """One payload on its way, waiting in a mailbox, or taken; implements `Transfer`."""
 
     digest: int
-    post: Post
+    post: SimMessages
     flow: Flow
     ack: asyncio.Future[None] | None = None
 
@@ -91,18 +91,18 @@ class SimMessage(Parcel):
             self.ack.exception()  # awaited or not, it is not a lost error
 
 
-class Post:
+class SimMessages:
     """The message service of a simulated world.
 
     Attributes:
         boxes: of each place; what a worker is told of its peers is told to its box.
     """
 
-    def __init__(self, loop: VirtualLoop, network: SimNetwork, num_places: int) -> None:
+    def __init__(self, loop: VirtualLoop, network: SimNetwork, num_peers: int) -> None:
         self.loop, self.network = loop, network
-        self.boxes = [Mailbox[SimMessage](place) for place in range(num_places)]
+        self.boxes = [Mailbox[SimMessage](peer_id) for peer_id in range(num_peers)]
         self._flying: dict[Flow, SimMessage] = {}
-        self._alive = [True] * num_places  # there is a process
+        self._alive = [True] * num_peers  # there is a process
         self._cut_off: set[tuple[int, int]] = set()  # a place, and one that it could not get to
         self._logs: dict[int, dict[str, list[dict[str, Any]]]] = {}  # by round of an open cut
         # The newest digest: in which event, of what, in which version.
@@ -205,43 +205,43 @@ class Post:
         self.boxes[message.flow.dst].fail(message, error)
         message.acknowledge()
 
-    async def settled(self, place: int) -> None:
+    async def settled(self, peer_id: int) -> None:
         """Wait until all that a place has sent has arrived or has failed."""
-        for message in [m for m in self._flying.values() if m.key[0] == place]:
+        for message in [m for m in self._flying.values() if m.key[0] == peer_id]:
             with suppress(CommError):
                 await message.delivered()
 
     # --------------------------------------------------------------------------------- processes
 
-    def kill(self, place: int) -> None:
+    def kill(self, peer_id: int) -> None:
         """End a process: what it had is gone, and what is on its way breaks."""
-        self._alive[place] = False
-        self.boxes[place] = Mailbox(place)
+        self._alive[peer_id] = False
+        self.boxes[peer_id] = Mailbox(peer_id)
         for message in list(self._flying.values()):
-            if place in (message.key[0], message.flow.dst):
+            if peer_id in (message.key[0], message.flow.dst):
                 self.network.cancel(message.flow)
                 self._expire(message)
 
-    def revive(self, place: int) -> None:
+    def revive(self, peer_id: int) -> None:
         """Start a process anew, with an empty mailbox."""
-        self._alive[place] = True
-        self.boxes[place] = Mailbox(place)
+        self._alive[peer_id] = True
+        self.boxes[peer_id] = Mailbox(peer_id)
 
-    def is_alive(self, place: int) -> bool:
-        return self._alive[place]
+    def is_alive(self, peer_id: int) -> bool:
+        return self._alive[peer_id]
 
-    def peer_lost(self, place: int, peer: int) -> None:
+    def peer_lost(self, peer_id: int, peer: int) -> None:
         """A process takes a peer for gone: fail what there is between them."""
-        self.boxes[place].peer_lost(peer)
+        self.boxes[peer_id].peer_lost(peer)
         lost = PeerLost(f"worker {peer} is gone")
         for message in list(self._flying.values()):
-            if {place, peer} == {message.key[0], message.flow.dst}:
+            if {peer_id, peer} == {message.key[0], message.flow.dst}:
                 self._break_off(message, lost)
 
-    def unreached(self, place: int) -> tuple[int, ...]:
+    def unreached(self, peer_id: int) -> tuple[int, ...]:
         """Return the places that something could not get to from this one, and still cannot."""
         self._cut_off = {ends for ends in self._cut_off if not self.network.is_up(*ends)}
-        return tuple(sorted(peer for own, peer in self._cut_off if own == place))
+        return tuple(sorted(peer for own, peer in self._cut_off if own == peer_id))
 
 
 def _damage(message: SimMessage) -> CommError | None:

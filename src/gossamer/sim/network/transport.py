@@ -14,22 +14,22 @@ from gossamer.errors import CommError
 from gossamer.runtime.mailbox import Average, Mailbox
 from gossamer.runtime.transport import Transport
 from gossamer.sim.network.letters import SimLetters
-from gossamer.sim.network.messages import Post, SimMessage
+from gossamer.sim.network.messages import SimMessage, SimMessages
 
 Weigh = Callable[[Outgoing], int]
 Note = Callable[[int, str, object, Tag, object], None]
 
 
-def _no_note(place: int, event: str, first: object, tag: Tag, last: object) -> None:
+def _no_note(peer_id: int, event: str, first: object, tag: Tag, last: object) -> None:
     return
 
 
-async def _no_thaw(place: int) -> None:
+async def _no_thaw(peer_id: int) -> None:
     return
 
 
-class SimCarrier(Transport, Mail):
-    """Implements `gossamer.runtime.interfaces.Carrier`, and the transport of a `Participant`.
+class SimEndpoint(Transport, Mail):
+    """Implements `gossamer.runtime.interfaces.Endpoint`, and the transport of a `Participant`.
 
     Args:
         place: among workers and syncers.
@@ -40,15 +40,15 @@ class SimCarrier(Transport, Mail):
 
     def __init__(
         self,
-        post: Post,
+        post: SimMessages,
         letters: SimLetters,
-        place: int,
+        peer_id: int,
         *,
         weigh: Weigh = lambda message: message.num_bytes,
         note: Note = _no_note,
         thaw: Callable[[int], Awaitable[None]] = _no_thaw,
     ) -> None:
-        self._post, self._letters, self._place = post, letters, place
+        self._post, self._letters, self._place = post, letters, peer_id
         self.weight, self._note, self._thaw = weigh, note, thaw
         self._round_index = 0
 
@@ -116,9 +116,9 @@ class SimCarrier(Transport, Mail):
         self._round_index = 0
         self._letters.gone(self._place)
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake the tasks that wait for letters."""
-        self._letters.boxes[self._place].tell()
+        self._letters.boxes[self._place].notify()
 
     # ----------------------------------------------------------------------------------- peers
 

@@ -23,7 +23,7 @@ from rich.progress import Progress
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.tasks.data.corpus import Corpus, Piece
 from gossamer.tasks.data.tokenizer import Tokenizer
-from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_aside
+from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_atomically
 
 TOKENS = "tokens.bin"
 _FORMAT = "2"  # changes where the same texts and tokenizer would give other tokens
@@ -82,7 +82,7 @@ def _is_whole(folder: Path) -> bool:
 
 def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer) -> None:
     dtype = "<u2" if tokenizer.size <= 1 << 16 else "<u4"
-    with written_aside(folder) as aside:
+    with written_atomically(folder) as aside:
         digest = hashlib.sha256()
         with (aside / TOKENS).open("wb") as file:
             for ids in _tokens_of(corpus, tokenizer):
