@@ -59,7 +59,10 @@ from gossamer.utils.urls import scrubbed
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-USER_MISTAKE, RUN_FAILED, INTERRUPTED, BROKEN_PIPE = 2, 3, 130, 141
+USER_MISTAKE = 2
+RUN_FAILED = 3
+INTERRUPTED = 130
+BROKEN_PIPE = 141
 
 # Newer typers carry a click of their own, so its base error is found through typer.
 ClickException: type[Exception] = next(

@@ -71,7 +71,10 @@ class NonFiniteError(GossamerError):
     """
 
     def __init__(self, what: str, *, worker: int, step: int, learning_rate: float) -> None:
-        self.what, self.worker, self.step, self.learning_rate = what, worker, step, learning_rate
+        self.what = what
+        self.worker = worker
+        self.step = step
+        self.learning_rate = learning_rate
         super().__init__(
             f"{what} of worker {worker} is not finite after {step} inner steps "
             f"(learning rate {learning_rate:g}); a smaller learning rate, a longer warm-up or "

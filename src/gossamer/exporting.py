@@ -163,7 +163,8 @@ def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: P
             size = math.prod(shape)
             if len(left[0]) < size:
                 left.pop(0)
-            state[name], left[0] = left[0][:size].view(tuple(shape)), left[0][size:]
+            state[name] = left[0][:size].view(tuple(shape))
+            left[0] = left[0][size:]
     save_model(out, nn.Module(), state)
 
 

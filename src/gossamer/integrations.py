@@ -45,7 +45,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, run: Run, *, pause_at_most: float | str = "1h") -> None:
-        self._run, self._pause_at_most = run, pause_at_most
+        self._run = run
+        self._pause_at_most = pause_at_most
         self._pause = ExitStack()  # the announced work, until the next step
         self._losses = _Losses()
         self._lasts_as_the_run = False
@@ -56,9 +57,17 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             args.max_steps = self._run.num_steps
 
     def on_train_begin(
-        self, args: Any, state: Any, control: Any, *, model: nn.Module, optimizer: Any,
-        lr_scheduler: Any, train_dataloader: Any = None, **others: Any,
-    ) -> None:  # fmt: skip
+        self,
+        args: Any,
+        state: Any,
+        control: Any,
+        *,
+        model: nn.Module,
+        optimizer: Any,
+        lr_scheduler: Any,
+        train_dataloader: Any = None,
+        **others: Any,
+    ) -> None:
         """Join, after the Trainer has moved and wrapped the model.
 
         Raises `ConfigError` where it trains with more processes than the run's site has, and where
@@ -136,7 +145,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         """
         last = state.global_step + self._run.num_steps - self._run.steps_completed
         if self._lasts_as_the_run and state.max_steps != last:
-            state.max_steps, control.should_training_stop = last, False
+            state.max_steps = last
+            control.should_training_stop = False
 
     def _pause_for(self, control: Any) -> None:
         """Announce the evaluation or checkpoint that the Trainer is going to do."""
@@ -217,7 +227,8 @@ class _Losses:
 
     def take(self) -> Tensor | None:
         """Return the loss of the step; None if the model's outputs had none."""
-        found, self._found = self._found, []
+        found = self._found
+        self._found = []
         if not found:
             return None
         losses = torch.stack([loss.to(found[0].device) for loss in found])

@@ -86,12 +86,24 @@ def simulate(
         GossamerError: the run failed; the notes hold the seed, the fault plan and the last events.
     """
     given: dict[str, Any] = {
-        "method": method, "task": task, "workers": workers, "rounds": rounds, "seed": seed,
-        "training": training, "network": network, "timing": timing, "faults": faults,
-        "measure": measure, "numerics": numerics, "batched": batched, "listener": listener,
-        "checkpoint_every": checkpoint_every, "checkpoint_dir": checkpoint_dir, "resume": resume,
+        "method": method,
+        "task": task,
+        "workers": workers,
+        "rounds": rounds,
+        "seed": seed,
+        "training": training,
+        "network": network,
+        "timing": timing,
+        "faults": faults,
+        "measure": measure,
+        "numerics": numerics,
+        "batched": batched,
+        "listener": listener,
+        "checkpoint_every": checkpoint_every,
+        "checkpoint_dir": checkpoint_dir,
+        "resume": resume,
         "stop": stop,
-    }  # fmt: skip
+    }
     simulator.check_kinds(method, task, (training, network, timing, faults, measure))
     with _heard(listener, method.name) as given["listener"]:
         return simulator.simulate(**given) if out is None else _simulate_in(Path(out), given)
@@ -154,7 +166,9 @@ def _stopping(stop: StopFlag | None) -> AbstractContextManager[StopFlag]:
 
 def _recipe_of(given: dict[str, Any]) -> Recipe:
     """Return the settings of a run whose task is an object, as its folder tells them."""
-    method, task, training = given["method"], given["task"], given["training"] or Training()
+    method = given["method"]
+    task = given["task"]
+    training = given["training"] or Training()
     own = {name: getattr(task, name, None) for name in SIZES}
     sizes = {n: v for n, v in own.items() if isinstance(v, int) and v >= SIZES[n]}
     sizes |= {key: given[key] for key in ("workers", "rounds") if given[key] is not None}

@@ -101,7 +101,8 @@ class Tracking:
     ) -> None:
         if tracker not in ("tensorboard", "wandb", "trackio"):
             raise ConfigError(f"tracker {tracker!r}: one of tensorboard, wandb, trackio expected")
-        self._tracker, self._warn = tracker, warn
+        self._tracker = tracker
+        self._warn = warn
         self._events: queue.SimpleQueue[tuple[int, dict[str, float]] | None] = queue.SimpleQueue()
         begun: queue.SimpleQueue[ConfigError | None] = queue.SimpleQueue()
         about = name, Path(folder), settings or {}

@@ -50,7 +50,9 @@ class WorkerEnvironment:
     def of(cls, environment: Mapping[str, str]) -> WorkerEnvironment:
         """Return what the variables say. Raises `ConfigError` where the index is no number."""
         said = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
-        worker, folder, certificates = said["worker"], said["folder"], said["certificates"]
+        worker = said["worker"]
+        folder = said["folder"]
+        certificates = said["certificates"]
         if worker is not None and not (worker.isascii() and worker.isdigit()):
             raise ConfigError(f"{PREFIX}WORKER: an index from 0 on, got {worker!r}")
         return cls(

@@ -95,7 +95,9 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
     It is that of the bytes by which the last transfer is larger than the one before: what each
     transfer costs by itself, and its slow start, are in both.
     """
-    loop, size, step = asyncio.get_running_loop(), _FIRST_BYTES, first
+    loop = asyncio.get_running_loop()
+    size = _FIRST_BYTES
+    step = first
     earlier = (0, 0.0)
     # Links that compress would be too fast for zeros.
     noise = torch.randint(0, 256, (_FIRST_BYTES,), dtype=torch.uint8, device="cpu")
@@ -203,8 +205,11 @@ class Probe:
         tell: Tell = lambda line: None,
         seconds: float = 1.0,
     ) -> None:
-        self.worker, self._advertise = worker, advertise
-        self._credentials, self._tell, self._seconds = credentials, tell, seconds
+        self.worker = worker
+        self._advertise = advertise
+        self._credentials = credentials
+        self._tell = tell
+        self._seconds = seconds
         self._transport = GrpcTransport(worker, _RUN, listen=listen, credentials=credentials)
 
     async def _start(self) -> str:
@@ -273,7 +278,8 @@ class Probe:
                 latency_s, rate = (float(number) for number in report)
                 if not (0 <= latency_s <= _LATENCY_MAX_S and 0 <= rate <= _RATE_MAX):
                     raise RunFailed(f"worker {i} reports {latency_s} s and {rate} B/s; is it ours?")
-                measured.latencies[i][partner], measured.rates[i][partner] = latency_s, rate
+                measured.latencies[i][partner] = latency_s
+                measured.rates[i][partner] = rate
 
     async def _report(self, worker: int, turn: int) -> Tensor:
         try:

@@ -181,7 +181,8 @@ def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:
     for seat in seats:
         saved = seat.checkpoint_rounds if seat.generation == newest else ()
         done = max([seat.rounds_completed, *saved])
-        seat.checkpoint_rounds, seat.generation = (done - 1, done), newest
+        seat.checkpoint_rounds = (done - 1, done)
+        seat.generation = newest
     return seats
 
 

@@ -82,7 +82,8 @@ class Vote:
     """
 
     def __init__(self, ballot: Tensor, attempt: int) -> None:
-        self._length, self._stamp = len(ballot), [attempt] if attempt else []
+        self._length = len(ballot)
+        self._stamp = [attempt] if attempt else []
         self.payload = torch.tensor(ballot.tolist() + self._stamp, dtype=BALLOT, device="cpu")
         self._form = AS_IS.of(self.payload)
 

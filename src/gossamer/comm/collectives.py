@@ -181,7 +181,9 @@ async def all_reduce_mean(
         return
     if again is None:
         again = partial(values.copy_, await ctx.compute(values.clone))
-    missed, is_repeated, disputes = _Missed(), disputes is not None, disputes or Disputes()
+    missed = _Missed()
+    is_repeated = disputes is not None
+    disputes = disputes or Disputes()
     pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
     attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
     with ctx.averaging(tag, members, needs_all=is_repeated):
@@ -191,7 +193,8 @@ async def all_reduce_mean(
         ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
         ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
         votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
-    disputes.gone, disputes.malformed = missed.gone, {w for w in missed.invalid if votes[w] is None}
+    disputes.gone = missed.gone
+    disputes.malformed = {w for w in missed.invalid if votes[w] is None}
     if intact:
         malformed = missed.invalid  # all that came before the votes was valid
         against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
@@ -224,8 +227,11 @@ class _Attempt:
     def __init__(
         self, ctx: Context, tag: Tag, members: tuple[int, ...], pipeline: Pipeline, missed: _Missed
     ) -> None:
-        self._ctx, self._tag, self._members = ctx, tag, members
-        self._pipeline, self._missed = pipeline, missed
+        self._ctx = ctx
+        self._tag = tag
+        self._members = members
+        self._pipeline = pipeline
+        self._missed = missed
         self._peers = [worker for worker in members if worker != ctx.worker]
         self.is_intact = True
         self.checksums: dict[int, list[int]] = {owner: [] for owner in members}
@@ -253,7 +259,9 @@ class _Attempt:
         self.sent.append({peer: ctx.send(peer, tag, mean.payload) for peer in self._peers})
 
     async def _take_means(self, index: int) -> None:
-        ctx, peers, flight = self._ctx, self._peers, self._pipeline.flights[index]
+        ctx = self._ctx
+        peers = self._peers
+        flight = self._pipeline.flights[index]
         tag = self._tag._replace(segment=index)
         means = await _receive_all(ctx, tag, peers, flight.chunks, missed=self._missed)
         self.is_intact = self.is_intact and len(means) == len(peers) and await flight.has_arrived()

@@ -27,7 +27,8 @@ class CommonVectors:
     """
 
     def __init__(self, ctx: Context, *vectors: Tensor) -> None:
-        self._ctx, self._vectors = ctx, vectors
+        self._ctx = ctx
+        self._vectors = vectors
         self._start = None if ctx.encoding.codec == PLAIN else torch.cat(vectors)
 
     async def average(self, round_: Round, kind: str) -> Round:

@@ -41,10 +41,18 @@ RUNNING_MEANS = frozenset(
 _TYPES = {
     str(dtype).removeprefix("torch."): dtype
     for dtype in (
-        torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int64, torch.int32,
-        torch.int16, torch.int8, torch.uint8, torch.bool,
+        torch.float64,
+        torch.float32,
+        torch.float16,
+        torch.bfloat16,
+        torch.int64,
+        torch.int32,
+        torch.int16,
+        torch.int8,
+        torch.uint8,
+        torch.bool,
     )
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +80,9 @@ class Item:
     @classmethod
     def from_json(cls, given: Mapping[str, Any]) -> Item:
         """Return what `to_json` described. Raises `KeyError`, `TypeError` or `ValueError`."""
-        name, shape, writing = given["name"], tuple(given["shape"]), given["writing"]
+        name = given["name"]
+        shape = tuple(given["shape"])
+        writing = given["writing"]
         is_shape = all(type(size) is int and size >= 0 for size in shape)
         if not isinstance(name, str) or not is_shape or writing not in get_args(Writing):
             raise ValueError(f"{name!r} of shape {shape}, written as {writing!r}, is no tensor")
@@ -82,8 +92,11 @@ class Item:
         """Return it as JSON."""
         kind = str(self.dtype).removeprefix("torch.")
         return {
-            "name": self.name, "shape": list(self.shape), "type": kind, "writing": self.writing,
-        }  # fmt: skip
+            "name": self.name,
+            "shape": list(self.shape),
+            "type": kind,
+            "writing": self.writing,
+        }
 
     @property
     def numel(self) -> int:

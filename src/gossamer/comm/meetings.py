@@ -25,7 +25,8 @@ class WaitableCounter:
     def advance(self) -> None:
         """Increase the counter by one, and wake the tasks that wait for its value."""
         self.value += 1
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for target, waiter in waiting:
             if target > self.value:
                 self._waiting.append((target, waiter))
@@ -71,7 +72,10 @@ class Meetings:
         num_steps: int,
         coding: Coding | None = None,
     ) -> None:
-        self._ctx, self._round, self._kind, self._coding = ctx, round_, kind, coding
+        self._ctx = ctx
+        self._round = round_
+        self._kind = kind
+        self._coding = coding
         members = round_.members.workers
         meetings = meetings_of_round(
             topology.edges(ctx.seed, round_.index, members),
@@ -84,7 +88,8 @@ class Meetings:
         self.mine = tuple(m for m in meetings if ctx.worker in (m.first, m.second))
         # A time may be rounded up to the round's end.
         self._after = [min(math.floor(m.time), num_steps - 1) for m in self.mine]
-        self._steps, self._held = WaitableCounter(), WaitableCounter()
+        self._steps = WaitableCounter()
+        self._held = WaitableCounter()
         self._present = round_.members
 
     async def due(self, meeting: Meeting) -> None:

@@ -50,10 +50,13 @@ class Flight:
     def onto(self, segment: Tensor) -> Flight:
         """The same, to be averaged in `segment`, which takes the values."""
         places = segment.tensor_split(len(self.workers))
-        return replace(self, chunks={
-            worker: chunk.onto(place)
-            for (worker, chunk), place in zip(self.chunks.items(), places, strict=True)
-        })  # fmt: skip
+        return replace(
+            self,
+            chunks={
+                worker: chunk.onto(place)
+                for (worker, chunk), place in zip(self.chunks.items(), places, strict=True)
+            },
+        )
 
     async def has_arrived(self) -> bool:
         """Return whether all owners have received this worker's contributions."""
@@ -94,7 +97,9 @@ class Pipeline:
         vector: EncodedVector,
         traffic: Traffic,
     ) -> None:
-        self._ctx, self._tag, self._traffic = ctx, tag, traffic
+        self._ctx = ctx
+        self._tag = tag
+        self._traffic = traffic
         count = num_segments(vector.values.numel(), len(workers)) if ctx.cuts_averages else 1
         self.segments = vector.split(count)
         self.flights: list[Flight] = []

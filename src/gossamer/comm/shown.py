@@ -76,7 +76,8 @@ class PeerView:
             coding = own_coding(Coding(coding.codec, coding.parts, coding.exact_tail))
         else:
             coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
-        self.traffic, self._written = traffic, coding.of(values)
+        self.traffic = traffic
+        self._written = coding.of(values)
         self._norm_ratio_max = ctx.norm_ratio_max if is_bounded else None
         with encoding_errors(ctx, kind):
             self.payload = self._written.encode(values)

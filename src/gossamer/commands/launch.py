@@ -139,9 +139,14 @@ def launch(
                 f"{str(recipe)!r}"
             )
         asked = {
-            "words": program, "method": method, "workers": workers, "rounds": rounds,
-            "on": on, "gpus": gpus, "cpus": cpus,
-        }  # fmt: skip
+            "words": program,
+            "method": method,
+            "workers": workers,
+            "rounds": rounds,
+            "on": on,
+            "gpus": gpus,
+            "cpus": cpus,
+        }
         _launch_program(asked, changes, out, resume, json=json)
         return
     if cpus is not None:
@@ -280,19 +285,29 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     recipe, folder = plan.recipe, plan.folder
     threads, workers = recipe.run.threads or 1, recipe.train.workers
     torch.set_num_threads(threads)
-    plan.folder.record("start", {
-        "method": recipe.method.name, "workers": workers, "seed": recipe.seed, "world": "cluster",
-    })  # fmt: skip
+    plan.folder.record(
+        "start",
+        {
+            "method": recipe.method.name,
+            "workers": workers,
+            "seed": recipe.seed,
+            "world": "cluster",
+        },
+    )
     needs = Needs(
-        workers, recipe.method.num_syncers, cpus=threads, gpus=gpus,
+        workers,
+        recipe.method.num_syncers,
+        cpus=threads,
+        gpus=gpus,
         device=recipe.train.device,
-    )  # fmt: skip
+    )
     try:
         return follow(
-            f"{recipe.method.name}, {workers} workers", folder.path,
+            f"{recipe.method.name}, {workers} workers",
+            folder.path,
             resources_of(on, needs, recipe.cluster, folder.path),
             lambda places, view: RecipeSession(plan, places, view),
-        )  # fmt: skip
+        )
     except ConfigError:
         if plan.run_id is None and not any(folder.path.glob("worker-*")):
             for file in folder.path.glob(f"{STORE}*"):

@@ -367,9 +367,14 @@ def _table(question: Question, estimates: list[RunEstimate]) -> Any:
         if found.published is not None:
             loss = str(found.published)
         table.add_row(
-            found.method, format_duration(found.time_s), f"{found.utilization:.1%}",
-            format_bytes(found.num_bytes), *money, memory, loss,
-        )  # fmt: skip
+            found.method,
+            format_duration(found.time_s),
+            f"{found.utilization:.1%}",
+            format_bytes(found.num_bytes),
+            *money,
+            memory,
+            loss,
+        )
     return table
 
 
@@ -454,8 +459,13 @@ def _sweep_table(sweep: Sweep) -> Any:
     from rich import box
     from rich.table import Table
 
-    table = Table(title=f"utilisation against {sweep.key}", title_justify="left",
-                  title_style="italic", box=box.SIMPLE_HEAD, show_edge=False)  # fmt: skip
+    table = Table(
+        title=f"utilisation against {sweep.key}",
+        title_justify="left",
+        title_style="italic",
+        box=box.SIMPLE_HEAD,
+        show_edge=False,
+    )
     table.add_column("method", no_wrap=True)
     for label in sweep.labels:
         table.add_column(label, justify="right")

@@ -60,9 +60,13 @@ def plan_goodput(
         gossamer plan goodput --chips 1.2M --learners 8
     """
     content = computed(
-        chips or (), learners or (), step_time=step_time, learner_steps=learner_steps, seed=seed,
+        chips or (),
+        learners or (),
+        step_time=step_time,
+        learner_steps=learner_steps,
+        seed=seed,
         jobs=jobs,
-    )  # fmt: skip
+    )
     if json:
         print_json(content)
     else:

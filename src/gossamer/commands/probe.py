@@ -97,9 +97,12 @@ def probe(
     if out.is_dir():
         raise ConfigError(f"--out {str(out)!r} is a folder; name a file, such as links.toml")
     site = Probe(
-        index, listen=listen, advertise=advertise, tell=print_note,
+        index,
+        listen=listen,
+        advertise=advertise,
+        tell=print_note,
         credentials=credentials_of(certs, f"worker-{index}"),
-    )  # fmt: skip
+    )
     if join is None:
         measured = asyncio.run(site.lead(workers or 0, partial(_tell_address, certs)))
     else:

@@ -286,13 +286,24 @@ def worker(
     from gossamer.training.devices import auto_note
 
     index, link = connection_of(
-        loaded, "worker", index, join=join, certs=certs, listen=listen, advertise=advertise,
+        loaded,
+        "worker",
+        index,
+        join=join,
+        certs=certs,
+        listen=listen,
+        advertise=advertise,
         rate=rate,
-    )  # fmt: skip
+    )
     process = WorkerProcess(
-        job_of(loaded), link, folder=out, worker=index, events=teller(tied=tied),
-        digests=False, journal=not tied,
-    )  # fmt: skip
+        job_of(loaded),
+        link,
+        folder=out,
+        worker=index,
+        events=teller(tied=tied),
+        digests=False,
+        journal=not tied,
+    )
     if (note := auto_note(loaded.train.device)) is not None:
         teller(tied=tied)("device", {"message": note})
     run_process(process, link.coordinator, tied=tied, json=json)
@@ -319,18 +330,24 @@ def connection_of(
     index, credentials = own_credentials(folder, index, role)
     sends_at, delay_s = line_of(recipe, rate)
     return index, ProcessLink(
-        join or cluster.fixed_coordinator, listen or cluster.listen, advertise, credentials,
-        sends_at, delay_s,
-    )  # fmt: skip
+        join or cluster.fixed_coordinator,
+        listen or cluster.listen,
+        advertise,
+        credentials,
+        sends_at,
+        delay_s,
+    )
 
 
 def _check_index(recipe: Recipe, index: int | None) -> None:
     """Raise `ConfigError` for the index of a worker that the recipe's run cannot have."""
     workers, method = recipe.train.workers, recipe.method
     first_newcomer = workers + method.num_syncers
-    if index is None or 0 <= index < workers or (
-        method.takes_newcomers and index >= first_newcomer
-    ):  # fmt: skip
+    if (
+        index is None
+        or 0 <= index < workers
+        or (method.takes_newcomers and index >= first_newcomer)
+    ):
         return
     more = f"{method.name} takes no more while it runs"
     if method.takes_newcomers:

@@ -143,14 +143,16 @@ class Pace:
     """Prints the progress of a comparison and the remaining time."""
 
     def __init__(self) -> None:
-        self._begun, self._before = time.monotonic(), -1
+        self._begun = time.monotonic()
+        self._before = -1
 
     def show(self, num_done: int, num_runs: int, newest: str) -> None:
         """Print a line on stderr."""
         from gossamer.utils.units import format_duration
 
         if not 0 <= self._before < num_done:  # the first pass of a comparison
-            self._begun, self._before = time.monotonic(), num_done
+            self._begun = time.monotonic()
+            self._before = num_done
             left = ""
         else:
             pace = (time.monotonic() - self._begun) / (num_done - self._before)

@@ -61,9 +61,15 @@ def syncer(
     from gossamer.deployment import job_of
 
     index, link = connection_of(
-        loaded, "syncer", index, join=join, certs=certs, listen=listen, advertise=advertise,
+        loaded,
+        "syncer",
+        index,
+        join=join,
+        certs=certs,
+        listen=listen,
+        advertise=advertise,
         rate=rate,
-    )  # fmt: skip
+    )
     process = SyncerProcess(
         job_of(loaded), link, folder=out, index=index or 0, events=teller(tied=tied)
     )

@@ -117,7 +117,9 @@ class Runner:
             if len(left) > 1:  # it takes seconds until there is progress to show
                 display.say(f"{len(left)} runs, {num_processes} at a time")
             running: dict[Future[bool], ComparedRun] = {}
-            num_done, failure, refusal = 0, None, None
+            num_done = 0
+            failure = None
+            refusal = None
             try:
                 with signals_held_back():
                     for entry in left:
@@ -226,11 +228,9 @@ class ProgressReader:
                 if (label := told["label"]) not in self._shown:
                     self._shown[label] = display.run(label)
                 run = self._shown[label]
-                run.steps, run.total_steps, run.latest = (
-                    told["steps"],
-                    told["total"],
-                    told["latest"],
-                )
+                run.steps = told["steps"]
+                run.total_steps = told["total"]
+                run.latest = told["latest"]
                 display.finish(run) if told["is_over"] else display.show(run)
 
 
@@ -243,9 +243,12 @@ class Relay(Display):
 
     def show(self, run: RunProgress, *, at_end: bool = False) -> None:
         self._tell(
-            label=run.label, steps=run.steps, total=run.total_steps, latest=run.latest,
+            label=run.label,
+            steps=run.steps,
+            total=run.total_steps,
+            latest=run.latest,
             is_over=at_end,
-        )  # fmt: skip
+        )
 
     def say(self, message: str) -> None:
         self._tell(message=message[:_MESSAGE_MAX])
@@ -267,7 +270,8 @@ def _prepared(recipe: Recipe, *, is_plan: bool) -> Prepared:
     if not is_plan or size is None or not isinstance(task, SequenceTask):
         return prepared
     model = planned_model(size)
-    model.unit, model.units_per_batch = task.unit, task.units_per_batch
+    model.unit = task.unit
+    model.units_per_batch = task.units_per_batch
     with torch.device("meta"):
         layout = ParameterLayout.of(model.build())
     try:

@@ -100,14 +100,16 @@ def tune(comparison: Comparison, runner: Runner) -> None:
         runner.run(tries)
     tries.write()
     best = {target.label: _best(tries, target, len(ranges)) for target in targets}
-    comparison.plan([
-        replace(
-            entry,
-            label=label_with(entry.label, best[entry.label]),
-            changes=(*entry.changes, *best[entry.label]),
-        )
-        for entry in comparison.entries
-    ])  # fmt: skip
+    comparison.plan(
+        [
+            replace(
+                entry,
+                label=label_with(entry.label, best[entry.label]),
+                changes=(*entry.changes, *best[entry.label]),
+            )
+            for entry in comparison.entries
+        ]
+    )
 
 
 def propose(

@@ -58,9 +58,13 @@ class LaunchedProgram(Settings):
     def resolved(self) -> tuple[Recipe, dict[str, Any]]:
         """Return the run's recipe, and the configuration that all workers must share."""
         return of_user_loops(
-            self.method, self.workers, self.rounds, self.changes,
-            allowed=(*SETTINGS, "cluster.restarts"), base=self.directory,
-        )  # fmt: skip
+            self.method,
+            self.workers,
+            self.rounds,
+            self.changes,
+            allowed=(*SETTINGS, "cluster.restarts"),
+            base=self.directory,
+        )
 
 
 @dataclass(frozen=True)
@@ -144,11 +148,13 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
             f"{recipe.method.name}, {asked.workers} workers",
             folder,
             resources_of(
-                asked.on, Needs(asked.workers, cpus=asked.cpus, gpus=asked.gpus),
-                recipe.cluster, folder,
+                asked.on,
+                Needs(asked.workers, cpus=asked.cpus, gpus=asked.gpus),
+                recipe.cluster,
+                folder,
             ),
             lambda places, view: ProgramSession(plan, places, view),
-        )  # fmt: skip
+        )
     except ConfigError:
         if not any(complete(worker) for worker in folder.glob("worker-*")):
             _discard(folder)  # or the same --out would be refused the next time

@@ -34,7 +34,8 @@ class Host:
     """
 
     def __init__(self, program: Program, address: str | None) -> None:
-        self._program, self._address = program, address
+        self._program = program
+        self._address = address
         self._told: list[tuple[str, dict[str, Any]]] = []
         self._news = asyncio.Event()
 
@@ -55,7 +56,8 @@ class Host:
         await self._news.wait()
         self._news.clear()
         code = self._ending.result() if self._ending.done() else None
-        told, self._told = self._told, []
+        told = self._told
+        self._told = []
         return told, code, "" if code is None else self._child.last_words()
 
     async def stop(self) -> None:
@@ -119,7 +121,9 @@ class RayStarter:
         needs: Sequence[Mapping[str, int]],
         address: str | None = None,
     ) -> None:
-        self._ray, self._programs, self._address = ray, programs, address
+        self._ray = ray
+        self._programs = programs
+        self._address = address
         self._needs = [dict(each) for each in needs]
         self._group = ray.util.placement_group(self._needs, strategy="SPREAD")
 
@@ -161,8 +165,12 @@ class _RayProcess:
         tell: Callable[[str, dict[str, Any]], None],
         no_room: Callable[[], str],
     ) -> None:
-        self._ray, self._actor, self._tell, self._no_room = ray, actor, tell, no_room
-        self._words, self._is_there = "", False
+        self._ray = ray
+        self._actor = actor
+        self._tell = tell
+        self._no_room = no_room
+        self._words = ""
+        self._is_there = False
 
     async def wait(self) -> int:
         """Pass its events on until it has ended; an actor that is lost counts as killed."""

@@ -60,7 +60,8 @@ class RecipeSession(Session):
     """A session whose workers carry out a recipe, which is measured."""
 
     def __init__(self, plan: LaunchPlan, places: Resources, view: ClusterView) -> None:
-        self._plan, recipe = plan, plan.recipe
+        self._plan = plan
+        recipe = plan.recipe
         settings = coordinator_of(
             recipe,
             plan.job.configuration,
@@ -225,8 +226,10 @@ class Measurer:
     """
 
     def __init__(self, plan: LaunchPlan, say: Callable[[str], None]) -> None:
-        self._plan, self._folder = plan, plan.folder.path
-        self._job, self._say = plan.job, say
+        self._plan = plan
+        self._folder = plan.folder.path
+        self._job = plan.job
+        self._say = say
         self._thread = device_thread(torch.device("cpu"), "measuring")
         self._engine: Engine | None = None
 
@@ -252,7 +255,8 @@ class Measurer:
             self._say(f"the model is evaluated on the CPU: {str(error).partition('. ')[0]}")
         finally:
             torch.cuda.empty_cache()  # for the workers
-        self._job, self._engine = on_host, None
+        self._job = on_host
+        self._engine = None
         torch.cuda.empty_cache()
         return self._with_engine(work)
 

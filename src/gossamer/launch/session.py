@@ -59,7 +59,9 @@ class Session(ABC):
     def __init__(
         self, settings: CoordinatorSettings, places: Resources, view: ClusterView, *, restarts: int
     ) -> None:
-        self._settings, self._where, self._view = settings, places, view
+        self._settings = settings
+        self._where = places
+        self._view = view
         self._workers = range(settings.workers)
         self._restarts = restarts
         self._finished: set[int] = set()

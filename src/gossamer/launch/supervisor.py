@@ -77,8 +77,10 @@ class Supervisor:
         tell: Tell,
         pauses_s: Sequence[float] = PAUSES_S,
     ) -> None:
-        self._starter, self._tell = starter, tell
-        self._restarts, self._pauses_s = restarts, pauses_s
+        self._starter = starter
+        self._tell = tell
+        self._restarts = restarts
+        self._pauses_s = pauses_s
         self.lives = {worker: SupervisedWorker() for worker in workers}
         self._processes: dict[int, StartedProcess] = {}
         self._stopping = asyncio.Event()
@@ -208,7 +210,10 @@ class Child:
         tell: Callable[[str, dict[str, Any]], None],
         offset: int,
     ) -> None:
-        self._child, self._program, self._tell, self._offset = child, program, tell, offset
+        self._child = child
+        self._program = program
+        self._tell = tell
+        self._offset = offset
         self.host = f"process {child.pid}"
 
     @classmethod

@@ -49,7 +49,8 @@ def note_waits(
     now_s: float,
 ) -> None:
     """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
-    before, seat.in_vain_s = seat.in_vain_s, {}
+    before = seat.in_vain_s
+    seat.in_vain_s = {}
     if not in_vain_s or not _all_repeat(seats):
         return
     running = {other.worker for other in seats if other.phase == "running"}

@@ -165,6 +165,8 @@ class MemberLog:
         """Return the log that `dump` gave."""
         log = cls((), lead=lead)
         log._versions = [(s, Members(e, tuple(w))) for s, e, w in saved["versions"]]
-        log.newest_started, log._since = saved["newest_started"], dict(saved["since"])
-        log._gone, log._done = set(saved["gone"]), set(saved.get("done", ()))
+        log.newest_started = saved["newest_started"]
+        log._since = dict(saved["since"])
+        log._gone = set(saved["gone"])
+        log._done = set(saved.get("done", ()))
         return log

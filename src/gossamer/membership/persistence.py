@@ -20,7 +20,9 @@ def begun(plan: RunSpec, run_id: str, *, now_s: float) -> Membership:
     membership.phase = "running"
     membership.log = MemberLog(tuple(range(plan.num_workers)), lead=LEAD_ROUNDS)
     for seat in membership.seats:
-        seat.address, seat.incarnation, seat.phase = f"{seat.role}-{seat.worker}", 1, "running"
+        seat.address = f"{seat.role}-{seat.worker}"
+        seat.incarnation = 1
+        seat.phase = "running"
         seat.attached = seat.ever_attached = True
         seat.last_progress_s = seat.last_report_s = now_s
         membership.enter(seat, "seed")
@@ -63,7 +65,8 @@ def load(
     membership = Membership(
         plan, saved["run_id"], history=saved["history"], base=saved.get("base", 0), now_s=now_s
     )
-    membership.phase, membership.revision = saved["phase"], saved["revision"] + 1
+    membership.phase = saved["phase"]
+    membership.revision = saved["revision"] + 1
     membership.generation = saved["generation"]
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
     membership.seats = [MemberRecord.load(seat, now_s) for seat in saved["seats"]]
@@ -74,7 +77,8 @@ def load(
         seat.resume(lease)
     for seat in membership.seats:
         if seat.alive and settled:
-            seat.attached, seat.settling = True, False
+            seat.attached = True
+            seat.settling = False
         elif seat.alive:
             seat.suspicion = Suspicion(now_s + plan.keepalive_s)
     return membership
@@ -100,17 +104,23 @@ def rebuild(
         seats[loss.worker].cause, seats[loss.worker].reason = loss.cause, loss.reason
     for peer in view.peers:
         seat = seats[peer.worker]
-        seat.address, seat.incarnation, seat.phase = peer.address, peer.incarnation, peer.phase
-        seat.entry, seat.ever_attached = view.entry(peer.worker), True
+        seat.address = peer.address
+        seat.incarnation = peer.incarnation
+        seat.phase = peer.phase
+        seat.entry = view.entry(peer.worker)
+        seat.ever_attached = True
         seat.attempts = 0 if seat.entry is None else seat.entry.attempt
         seat.rounds_completed = int(seat.role == "syncer")  # it may have merged
         if seat.phase == "waiting":
-            seat.phase, seat.entry = "lost", None
+            seat.phase = "lost"
+            seat.entry = None
             seat.reason = _ASKS_AGAIN
     for newcomer in came:
         seat = seats[newcomer.worker]
         seat.incarnation = 1 + max(seat.incarnation, newcomer.incarnation)  # neither's
-        seat.phase, seat.entry, seat.reason = "lost", None, _ASKS_AGAIN
+        seat.phase = "lost"
+        seat.entry = None
+        seat.reason = _ASKS_AGAIN
     saved = {
         "run_id": view.run_id,
         "generation": max((entry.generation for entry in view.entries), default=0),

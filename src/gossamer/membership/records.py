@@ -105,7 +105,8 @@ class MemberRecord:
         """Note that work between two steps has begun or ended; its end renews the lease."""
         if busy != self.busy:
             until_s = now_s if busy is None else now_s + (busy.at_most_s or 0.0)
-            self.busy, self.busy_since_s = busy, now_s
+            self.busy = busy
+            self.busy_since_s = now_s
             self.busy_until_s = min(until_s, self.last_progress_s + LONGEST_BUSY_S)
 
     def due_s(self, plan: RunSpec) -> float:

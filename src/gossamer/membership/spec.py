@@ -79,7 +79,8 @@ class EventRefused(Exception):
 
     def __init__(self, code: str, message: str, *, permanent: bool) -> None:
         super().__init__(message)
-        self.code, self.permanent = code, permanent
+        self.code = code
+        self.permanent = permanent
 
 
 class Ping(NamedTuple):

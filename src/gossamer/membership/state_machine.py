@@ -87,7 +87,10 @@ class Membership:
     def __init__(
         self, plan: RunSpec, run_id: str, *, history: bool = False, base: int = 0, now_s: float
     ) -> None:
-        self.plan, self.run_id, self.history, self.base = plan, run_id, history, base
+        self.plan = plan
+        self.run_id = run_id
+        self.history = history
+        self.base = base
         self.generation = 0  # see `Entry`
         self.phase: RunPhase = "gathering"
         self.revision = 0
@@ -170,15 +173,19 @@ class Membership:
         if seat.alive and seat.nonce == request.nonce:
             return seat
         fresh = MemberRecord(seat.worker, seat.role, cause=seat.cause, reason=seat.reason)
-        fresh.address, fresh.nonce = request.address, request.nonce
-        fresh.incarnation, fresh.phase = max(seat.incarnation, self.base) + 1, "waiting"
-        fresh.attempts, fresh.last_progress_s = seat.attempts, now_s
+        fresh.address = request.address
+        fresh.nonce = request.nonce
+        fresh.incarnation = max(seat.incarnation, self.base) + 1
+        fresh.phase = "waiting"
+        fresh.attempts = seat.attempts
+        fresh.last_progress_s = now_s
         fresh.refused_donor = seat.refused_donor
         fresh.unreached = seat.unreached  # until it reports its own
         fresh.never_saved = seat.never_saved
         if request.run_id is not None:
             fresh.checkpoint_rounds = request.checkpoint_rounds
-            fresh.generation, fresh.left_out = request.generation, request.left_out
+            fresh.generation = request.generation
+            fresh.left_out = request.left_out
             # A syncer's are no sign of training: it saves its start values before anybody trains.
             self.history = self.history or done > 0
         self.seats[seat.worker] = fresh
@@ -192,7 +199,8 @@ class Membership:
         seat = self.living(request)
         seat.attached = seat.ever_attached = True
         self._heard(seat, now_s)
-        seat.settling, seat.last_progress_s = False, now_s
+        seat.settling = False
+        seat.last_progress_s = now_s
         self._completed(seat, request.round_started, request.rounds_completed, now_s)
         self._advance(now_s)
 
@@ -229,10 +237,13 @@ class Membership:
         seat = self.living(report)
         self._heard(seat, now_s)
         if report.progress > seat.progress:
-            seat.progress, seat.last_progress_s = report.progress, now_s
+            seat.progress = report.progress
+            seat.last_progress_s = now_s
         seat.occupy(report.busy, now_s)
-        seat.starting, seat.trains = report.starting, report.trains
-        seat.waiting_for_peer, seat.repeats = report.waiting, report.repeats
+        seat.starting = report.starting
+        seat.trains = report.trains
+        seat.waiting_for_peer = report.waiting
+        seat.repeats = report.repeats
         seat.unreached = {peer: seat.unreached.get(peer, now_s) for peer in report.unreached}
         seat.figures = {name: getattr(report, name) for name in Figures.model_fields}
         if seat.phase == "running":  # a joiner begins in the middle
@@ -277,7 +288,9 @@ class Membership:
         if not seat.alive:
             return
         if request.cause == "finished":
-            seat.phase, seat.suspicion, seat.settling = "finished", None, False
+            seat.phase = "finished"
+            seat.suspicion = None
+            seat.settling = False
             seat.left_out += tuple((self.plan.num_rounds, other) for other in request.left_out)
             seat.mixing = request.mixing
             if request.failure:
@@ -306,7 +319,8 @@ class Membership:
         """Do what is due: end leases, dial lost connections, begin without missing workers."""
         self._ping_suspects(now_s)
         self._tell_of_busy(now_s)
-        hears, self.overdue = now_s - self._last_heard_s <= self.plan.deadline_s / 2, {}
+        hears = now_s - self._last_heard_s <= self.plan.deadline_s / 2
+        self.overdue = {}
         for seat in self.seats:
             reason = overdue(seat, now_s, self.plan, self._pace_of(seat))
             if reason is not None and hears and not is_irreplaceable(self.seats, seat):
@@ -322,12 +336,14 @@ class Membership:
 
     def take_pings(self) -> list[Ping]:
         """Return the processes to dial now."""
-        pings, self._pings = self._pings, []
+        pings = self._pings
+        self._pings = []
         return pings
 
     def take_events(self) -> list[tuple[str, dict[str, Any]]]:
         """Return the events since the last call, for the log: (kind, fields)."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     # -------------------------------------------------------------------------------------- parts
@@ -349,9 +365,10 @@ class Membership:
         worker = request.worker
         if request.run_id != self.run_id:
             raise EventRefused(
-                "run", f"the coordinator holds run {self.run_id}, not {request.run_id}",
+                "run",
+                f"the coordinator holds run {self.run_id}, not {request.run_id}",
                 permanent=False,
-            )  # fmt: skip
+            )
         if worker >= len(self.seats):
             raise EventRefused("identity", f"there is no worker {worker}", permanent=True)
         seat = self.seats[worker]
@@ -359,7 +376,8 @@ class Membership:
             why = seat.reason or "a new process has taken its place"
             raise EventRefused("expelled", f"worker {worker} was given up: {why}", permanent=True)
         if seat.settling and self.were_leaving:
-            self.leaving, self.were_leaving = self.leaving | self.were_leaving, set()
+            self.leaving = self.leaving | self.were_leaving
+            self.were_leaving = set()
             self.revision += 1
         return seat
 
@@ -433,10 +451,18 @@ class Membership:
             )
         early = self._early_joiners()
         seat.round_started = max(seat.round_started, round_started)
-        seat.rounds_completed, seat.counted_s = max(seat.rounds_completed, rounds_completed), now_s
-        if self.phase == "running" and seat.role == "worker" and seat.phase in (
-            "joining", "running", "finished",
-        ):  # fmt: skip
+        seat.rounds_completed = max(seat.rounds_completed, rounds_completed)
+        seat.counted_s = now_s
+        if (
+            self.phase == "running"
+            and seat.role == "worker"
+            and seat.phase
+            in (
+                "joining",
+                "running",
+                "finished",
+            )
+        ):
             self.log.start(seat.round_started)
             # The first checkpoint is there when the round after it begins.
             self.history = self.history or round_started > 0
@@ -446,7 +472,8 @@ class Membership:
                 joiner.last_progress_s = now_s  # a lease begins
         entry = seat.entry
         if seat.phase == "joining" and entry is not None and round_started >= entry.round:
-            seat.phase, seat.refused_donor = "running", None
+            seat.phase = "running"
+            seat.refused_donor = None
             self._events.append(("joined", entry.model_dump(mode="json")))
             self.revision += 1
 
@@ -469,7 +496,8 @@ class Membership:
 
     def _spoil(self, seat: MemberRecord, failure: str) -> None:
         """Note that a process has finished with a result that is not to be trusted."""
-        seat.cause, seat.reason = SPOILT, failure
+        seat.cause = SPOILT
+        seat.reason = failure
         self._events.append((SPOILT, {"worker": seat.worker, "message": failure}))
 
     def _send_back(self, seat: MemberRecord) -> None:
@@ -485,8 +513,13 @@ class Membership:
         """
         if seat.role == "syncer" and seat.entry is not None and seat.entry.start != "wait":
             seat.never_saved = seat.entry.start == "seed" and not seat.rounds_completed
-        seat.phase, seat.cause, seat.reason = "lost", cause, reason
-        seat.attached, seat.settling, seat.suspicion, seat.entry = False, False, None, None
+        seat.phase = "lost"
+        seat.cause = cause
+        seat.reason = reason
+        seat.attached = False
+        seat.settling = False
+        seat.suspicion = None
+        seat.entry = None
         self.overdue.pop(seat.worker, None)
         if seat.worker in self.leaving and cause in ("crash", "stopped") and self._goes_on():
             seat.cause = "drained"  # all the same, so it is not awaited
@@ -548,7 +581,8 @@ class Membership:
             self._check_mixing()
             self._turn_away()
         else:
-            self.phase, self._gathering_since_s = "gathering", None
+            self.phase = "gathering"
+            self._gathering_since_s = None
 
     def _check_mixing(self) -> None:
         """Spoil the result if the workers have ended in groups, which no single one can tell."""
@@ -615,7 +649,8 @@ class Membership:
             # Syncers that have a checkpoint go on with it: `_serve_joiners`.
             founders = [s for s in ready if s.role == "worker" or not s.checkpoint_rounds]
         else:
-            start, self.history = "checkpoint", self.history or max(rounds.values()) > 0
+            start = "checkpoint"
+            self.history = self.history or max(rounds.values()) > 0
             founders = [seat for seat in workers if seat.worker in rounds]
             self.generation = 1 + max(self.generation, *(seat.generation for seat in workers))
         members, round_index = tuple(rounds), min(rounds.values())
@@ -627,10 +662,12 @@ class Membership:
         self.phase = "running"
         for seat in workers_of(self.seats):
             if not seat.alive:  # the run has gone on without what it had
-                seat.rounds_completed, seat.checkpoint_rounds = 0, ()
+                seat.rounds_completed = 0
+                seat.checkpoint_rounds = ()
         for seat in founders:
             first = rounds.get(seat.worker, 0)
-            seat.phase, seat.round_started = "running", first - 1
+            seat.phase = "running"
+            seat.round_started = first - 1
             seat.last_progress_s = seat.last_report_s = now_s
             self.enter(seat, start, first)
         if round_index >= self.plan.num_rounds:
@@ -663,9 +700,13 @@ class Membership:
                 continue
             lead = LEAD_ROUNDS + self.unheard_rounds
             choice = choose_donor(
-                self.seats, seat, self.plan, self.log.newest_started,
-                lead=lead, leaving=self.leaving,
-            )  # fmt: skip
+                self.seats,
+                seat,
+                self.plan,
+                self.log.newest_started,
+                lead=lead,
+                leaving=self.leaving,
+            )
             if choice is None:  # it waits; where it is too late: until `_turn_away` at the end
                 continue
             donor, first = choice

@@ -22,12 +22,16 @@ class Notes:
 
     def __init__(self, deadline_s: float) -> None:
         self._after_s = min(SHOWN_AFTER_S, deadline_s / 2)
-        self._note, self._since_s, self._is_told = "", 0.0, True
+        self._note = ""
+        self._since_s = 0.0
+        self._is_told = True
 
     def due(self, note: str, now_s: float) -> str:
         """Return the note once, when it is time to show it; empty otherwise."""
         if note != self._note:
-            self._note, self._since_s, self._is_told = note, now_s, not note
+            self._note = note
+            self._since_s = now_s
+            self._is_told = not note
         if self._is_told or now_s - self._since_s < self._after_s:
             return ""
         self._is_told = True

@@ -354,9 +354,14 @@ class DecoupledDiLoCo(Method):
             if tally is not None:
                 tally.update()
 
-        reports = Reports(ctx, minimum=self.quorum, in_step=self._in_step(ctx),
-                          due_steps=self.due_steps, meanwhile=meanwhile,
-                          known=state.reports if ctx.continues else {})  # fmt: skip
+        reports = Reports(
+            ctx,
+            minimum=self.quorum,
+            in_step=self._in_step(ctx),
+            due_steps=self.due_steps,
+            meanwhile=meanwhile,
+            known=state.reports if ctx.continues else {},
+        )
         # What else a process that has died had told may be lost, too.
         untold = state.newest if ctx.continues else None
         for part in fragments if state.step else ():
@@ -393,7 +398,8 @@ class DecoupledDiLoCo(Method):
             lacks = any(answer.note[0] < int(state.versions[due]) for answer in answers)
             if not reports.may_tell(due, repeats=lacks and not merged):
                 continue
-            state.reports, state.newest = reports.known(), due
+            state.reports = reports.known()
+            state.newest = due
             await ctx.checkpoint(state)  # before anybody is told: what is merged stays merged
             await shards.hand_on(part, state.step)
             await self._broadcast(ctx, state, shards, part, state.step)
@@ -446,7 +452,9 @@ class DecoupledDiLoCo(Method):
         Args:
             agree: gives the merged outer gradient as all syncers have it.
         """
-        p, deltas, weights = part.index, list[Tensor](), list[float]()
+        p = part.index
+        deltas = list[Tensor]()
+        weights = list[float]()
         merged: list[tuple[int, int]] = []
         for answer in answers:
             version, steps, tokens = answer.note
@@ -477,9 +485,13 @@ class DecoupledDiLoCo(Method):
 
     def _take_step(self, state: SyncerState, part: Fragment, delta: Tensor) -> None:
         nesterov_step_on_(
-            state.point, state.momentum, part.slices, delta,
-            learning_rate=self.outer_learning_rate, momentum=self.outer_momentum,
-        )  # fmt: skip
+            state.point,
+            state.momentum,
+            part.slices,
+            delta,
+            learning_rate=self.outer_learning_rate,
+            momentum=self.outer_momentum,
+        )
 
     async def _broadcast(
         self, ctx: LetterContext, state: SyncerState, shards: ByFragment, part: Fragment, step: int
@@ -510,7 +522,9 @@ class _Learner:
     def __init__(
         self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState, host: Tensor
     ) -> None:
-        self.method, self.ctx, self.state = method, ctx, state
+        self.method = method
+        self.ctx = ctx
+        self.state = state
         self.fragments = method.cut(ctx.replica.layout)
         self.host = host
         self.lock = asyncio.Lock()
@@ -519,7 +533,8 @@ class _Learner:
         self.likes = [self.host[: part.numel] for part in self.fragments]  # for checks of updates
         if not ctx.continues:
             state.heard.zero_()
-            state.step_times, state.told = [], [0, 0]
+            state.step_times = []
+            state.told = [0, 0]
             state.asked.zero_()  # its own, saved: what it was pulled for before is its own too
         if state.owner != ctx.worker:  # a donor's: what it has done is for itself to report
             state.owner = ctx.worker
@@ -527,7 +542,8 @@ class _Learner:
             state.tokens.zero_()
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
-        self.times, self.unmerged = StepTimes(state.step_times), Unmerged(ctx)
+        self.times = StepTimes(state.step_times)
+        self.unmerged = Unmerged(ctx)
         self.merges = MergeWatch(ctx, method.inner_steps)
         self.shared: SharedRounds | None = None
         if ctx.tokens is not None:
@@ -661,7 +677,10 @@ class _Learner:
 
     async def _await_due(self) -> None:
         """Wait, within the deadline, for the update of what was due tau steps ago."""
-        ctx, method, state, seen = self.ctx, self.method, self.state, 0
+        ctx = self.ctx
+        method = self.method
+        state = self.state
+        seen = 0
         step, until_s = state.step - method.due_steps, ctx.now() + ctx.deadline
         p = self.schedule.due(step)
         while p is not None and state.heard[p] < step and ctx.now() < until_s:

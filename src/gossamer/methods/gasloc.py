@@ -147,9 +147,12 @@ class GASLoC(Method):
         replica = ctx.replica
         async for round_ in ctx.rounds(state):
             graph = mixing_graph(
-                self.topology, "metropolis",
-                seed=ctx.seed, round_index=round_.index, members=round_.members.workers,
-            )  # fmt: skip
+                self.topology,
+                "metropolis",
+                seed=ctx.seed,
+                round_index=round_.index,
+                members=round_.members.workers,
+            )
             neighbours = graph.neighbours(ctx.worker)
             news = News(state.news, ctx.num_workers)
             point = await ctx.compute(replica.parameters.clone)

@@ -130,9 +130,12 @@ class AcceleratedGASLoC(Method):
             state.previous = point
             # A large alpha can make own weights negative, and variances have to stay positive.
             fair = mixing_graph(
-                self.topology, "metropolis",
-                seed=ctx.seed, round_index=round_.index, members=members,
-            )  # fmt: skip
+                self.topology,
+                "metropolis",
+                seed=ctx.seed,
+                round_index=round_.index,
+                members=members,
+            )
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
     def graph(self, *, seed: int, round_index: int, members: tuple[int, ...]) -> MixingGraph:

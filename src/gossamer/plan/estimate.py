@@ -168,7 +168,9 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
 
 def _round_cost(question: Question, method: Method, faster: float) -> RoundCost:
     """Run a few rounds without numerics, and return what one takes."""
-    timing, model, steps = question.timing(), question.model(), method.inner_steps
+    timing = question.timing()
+    model = question.model()
+    steps = method.inner_steps
     longer = 1.0
     if method.name in _EACH_STEP:
         method = _with_steps(method, min(steps, _FEW_STEPS))
@@ -179,9 +181,16 @@ def _round_cost(question: Question, method: Method, faster: float) -> RoundCost:
     network = question.network if faster == 1 else scaled(question.network, faster)
     num_rounds = _num_rounds(question, method)
     run = partial(
-        simulate, method=method, task=model, workers=question.num_sites, network=network,
-        timing=timing, measure=Measure(every=0), numerics="none", cuts_averages=False,
-    )  # fmt: skip
+        simulate,
+        method=method,
+        task=model,
+        workers=question.num_sites,
+        network=network,
+        timing=timing,
+        measure=Measure(every=0),
+        numerics="none",
+        cuts_averages=False,
+    )
     result = run(rounds=num_rounds)
     if num_rounds == _ROUNDS and result.ledger.total(round_index=0) == 0:
         num_rounds = 2 * _ROUNDS  # sending a round late delays the steady state by a round

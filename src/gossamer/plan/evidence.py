@@ -82,8 +82,9 @@ def _by_perplexity(
 
 PUBLISHED: tuple[Published, ...] = (
     # 30B tokens where they were published, else 10B.
-    *_by_perplexity(8, 100, 14.85, diloco=15.52, GlobalM1LocalM2=15.60, LocalM1M2=15.83,
-                    GlobalM1=15.91),
+    *_by_perplexity(
+        8, 100, 14.85, diloco=15.52, GlobalM1LocalM2=15.60, LocalM1M2=15.83, GlobalM1=15.91
+    ),
     *_by_perplexity(8, 100, 17.53, GlobalM1LocalM2__subset=19.15),
     *_by_perplexity(8, 500, 17.53, diloco=22.67),
     *_by_perplexity(8, 1000, 17.53, diloco=28.17),
@@ -96,7 +97,7 @@ PUBLISHED: tuple[Published, ...] = (
     Published("diloco", 2.4e9, 2, 30, -0.001, "2503.09799"),
     Published("diloco", 2.4e9, 4, 30, 0.003, "2503.09799"),
     Published("diloco", 2.4e9, 8, 30, 0.011, "2503.09799"),
-)  # fmt: skip
+)
 """The published runs, by method."""
 
 METHODS_WITH_LOSSES = ("data_parallel", *dict.fromkeys(found.method for found in PUBLISHED))

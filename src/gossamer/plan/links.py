@@ -83,17 +83,20 @@ def network_of_pairs(rates: Matrix, latencies: Matrix | None = None) -> Network:
     download = [max(rates[i][j] for i in places if j != i) for j in places]
     return Network(
         bandwidth=max(upload),
-        workers=tuple(
-            WorkerLink(worker=i, upload=upload[i], download=download[i]) for i in places
-        ),
+        workers=tuple(WorkerLink(worker=i, upload=upload[i], download=download[i]) for i in places),
         pairs=tuple(
             PairLink(
-                source=i, destination=j, bandwidth=rates[i][j], both_ways=False,
+                source=i,
+                destination=j,
+                bandwidth=rates[i][j],
+                both_ways=False,
                 latency=None if latencies is None else latencies[i][j],
             )
-            for i in places for j in places if i != j
+            for i in places
+            for j in places
+            if i != j
         ),
-    )  # fmt: skip
+    )
 
 
 def slowest_link(network: Network, num_sites: int) -> int | None:

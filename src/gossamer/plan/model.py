@@ -33,11 +33,26 @@ _CONFIG_KEYS = {
 # The `model_type` of decoders with as many matrices as Llama's, and whether they use the embedding
 # as head where a `config.json` does not say so.
 _LLAMA_KINDS = dict.fromkeys(
-    ("llama", "mistral", "ministral", "qwen2", "qwen3", "phi3", "olmo", "olmo2", "olmo3", "granite",
-     "glm", "glm4", "exaone4", "seed_oss"), False,
+    (
+        "llama",
+        "mistral",
+        "ministral",
+        "qwen2",
+        "qwen3",
+        "phi3",
+        "olmo",
+        "olmo2",
+        "olmo3",
+        "granite",
+        "glm",
+        "glm4",
+        "exaone4",
+        "seed_oss",
+    ),
+    False,
 ) | dict.fromkeys(
     ("gemma", "gemma2", "gemma3_text", "cohere", "cohere2", "smollm3", "ernie4_5"), True
-)  # fmt: skip
+)
 
 
 class PlannedModel:
@@ -56,7 +71,8 @@ class PlannedModel:
     unit = "tokens"
 
     def __init__(self, shape: LlamaShape, num_parameters: float, step_tokens: int = 1) -> None:
-        self.shape, self.num_parameters = shape, num_parameters
+        self.shape = shape
+        self.num_parameters = num_parameters
         self.units_per_batch = step_tokens
 
     @property
@@ -162,9 +178,13 @@ def shape_for(num_parameters: float) -> LlamaShape:
         heads = max(1, round(width / _HEAD))
         dim = _HEAD * heads
         return LlamaShape(
-            vocab_size=_VOCABULARY, dim=dim, num_layers=num_layers, num_heads=heads,
-            num_kv_heads=heads, ffn_dim=round(8 / 3 * dim),
-        )  # fmt: skip
+            vocab_size=_VOCABULARY,
+            dim=dim,
+            num_layers=num_layers,
+            num_heads=heads,
+            num_kv_heads=heads,
+            ffn_dim=round(8 / 3 * dim),
+        )
 
     def distance(found: LlamaShape) -> tuple[float, float]:
         proportion = abs(math.log(found.dim / (_WIDTH_PER_LAYER * found.num_layers)))

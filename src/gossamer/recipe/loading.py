@@ -429,8 +429,11 @@ def _unknown(key: str, siblings: Iterable[str], known: Mapping[str, Sequence[str
 
 def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[str, Any]:
     """Return a recipe's tables without what only its own method has, if `changes` name another."""
-    named = [value for key, _, value in (text.partition("=") for text in changes)
-             if key.strip() == "method.name"]  # fmt: skip
+    named = [
+        value
+        for key, _, value in (text.partition("=") for text in changes)
+        if key.strip() == "method.name"
+    ]
     given = tables.get("method")
     if not named or not isinstance(given, dict) or parse_value(named[-1]) == given.get("name"):
         return tables

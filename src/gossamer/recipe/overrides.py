@@ -42,7 +42,9 @@ def parse_value(text: str) -> Any:
 
 def split_outside_brackets(text: str) -> list[str]:
     """Split at commas that stand in no brackets and no quotes."""
-    pieces, depth, quote = [""], 0, ""
+    pieces = [""]
+    depth = 0
+    quote = ""
     for character in text:
         if quote:
             quote = "" if character == quote else quote

@@ -59,8 +59,11 @@ class Replay:
         until: int | None = None,
         tell: Callable[[int], None] = lambda completed: None,
     ) -> None:
-        self._job, self._tell = job, tell
-        self._until, self._kept, self._store = until, Kept(parts), MessageStore()
+        self._job = job
+        self._tell = tell
+        self._until = until
+        self._kept = Kept(parts)
+        self._store = MessageStore()
         self._waiting: dict[int, deque[TapedPart]] = {}
         for part in parts:
             self._waiting.setdefault(part.peer_id, deque()).append(part)

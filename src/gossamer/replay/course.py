@@ -38,8 +38,11 @@ class TapeReplayer:
         began_us: int,
         passed: Callable[[int, bool], None],
     ) -> None:
-        self._reader, self._store, self._receiver = reader, store, receiver
-        self.time_us, self._passed = began_us, passed
+        self._reader = reader
+        self._store = store
+        self._receiver = receiver
+        self.time_us = began_us
+        self._passed = passed
         self._asked: dict[Key, deque[asyncio.Future[TapedEvent]]] = {}
         self._views: dict[Key, Any] = {}
         self._lives: dict[int, str] = {}  # of letters' senders

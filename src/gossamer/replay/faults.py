@@ -223,9 +223,12 @@ class TapedRun:
                 begin_s, end_s = self._start_s(spell[0]), self._start_s(spell[-1])
                 rounds = f"{spell[0].completed} to {spell[-1].completed}"
                 path = BrokenPath(
-                    source=first, destination=second, both_ways=True, start=begin_s,
+                    source=first,
+                    destination=second,
+                    both_ways=True,
+                    start=begin_s,
                     duration=max(end_s - begin_s, self.round_s),
-                )  # fmt: skip
+                )
                 told = f"transfers between {first} and {second} fail in rounds {rounds}"
                 yield TapedFault(told, "broken_paths", path)
 

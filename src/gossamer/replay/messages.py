@@ -103,7 +103,8 @@ class StoreEndpoint(Transport, Mail):
     """One replayed part's connection; implements `gossamer.runtime.interfaces.Endpoint`."""
 
     def __init__(self, store: MessageStore, sender: PartId) -> None:
-        self._store, self._sender = store, sender
+        self._store = store
+        self._sender = sender
 
     def weight(self, message: Outgoing) -> int:
         return message.num_bytes

@@ -79,7 +79,8 @@ class _Trainer:
     """Implements `gossamer.runtime.interfaces.Trainer`: trains at once, without waiting."""
 
     def __init__(self, engine: Engine, replica: Replica) -> None:
-        self._engine, self._replica = engine, replica
+        self._engine = engine
+        self._replica = replica
         self.scratch = engine.scratch
 
     def learning_rate(self) -> float:
@@ -150,8 +151,12 @@ class Player:
         until: int | None,
         passed: Callable[[Player, int, bool], None],
     ) -> None:
-        self.part, self.peer_id = part, part.peer_id
-        self._job, self._kept, self._until, self._passed = job, kept, until, passed
+        self.part = part
+        self.peer_id = part.peer_id
+        self._job = job
+        self._kept = kept
+        self._until = until
+        self._passed = passed
         self.is_worker = part.is_worker
         self._at_boundary: Vectors | None = None
         self.completed = part.about["round"] if self.is_worker else 0
@@ -161,9 +166,12 @@ class Player:
         self._sender = PartId(self.peer_id, generation, part.process["life"])
         self.reader = Reader(part.events())
         self.recorder = TapeReplayer(
-            self.reader, store, self._sender,
-            began_us=part.about["at_us"], passed=self._note_passed,
-        )  # fmt: skip
+            self.reader,
+            store,
+            self._sender,
+            began_us=part.about["at_us"],
+            passed=self._note_passed,
+        )
         self._store = store
         engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
         _, (self.replica,) = engine.new_replicas(1)
@@ -256,7 +264,9 @@ class Player:
         self.task = asyncio.create_task(run(self._ctx, state), name=f"place {self.peer_id}")
 
     async def _first_state(self) -> MethodState:
-        method, about, replica = self._job.method, self.part.about, self.replica
+        method = self._job.method
+        about = self.part.about
+        replica = self.replica
         if not self.is_worker:
             state = method.init_syncer(replica, self._job.training.workers)
             if about["start"] == "checkpoint":
@@ -321,8 +331,10 @@ class Player:
         if not self.has_finished:
             replica = self.replica
             self._at_boundary = (
-                replica.parameters.clone(), replica.buffers.clone(), replica.counters.clone()
-            )  # fmt: skip
+                replica.parameters.clone(),
+                replica.buffers.clone(),
+                replica.counters.clone(),
+            )
         self._passed(self, completed, is_equal)
 
     @property

@@ -144,7 +144,8 @@ class Reader:
     """The events of one part, of which the next ones can be looked at."""
 
     def __init__(self, events: Generator[TapedEvent, None, None]) -> None:
-        self._events, self._ahead = events, deque[TapedEvent]()
+        self._events = events
+        self._ahead = deque[TapedEvent]()
         self.close = events.close  # and the file, where not all of them were read
 
     def next(self) -> TapedEvent | None:

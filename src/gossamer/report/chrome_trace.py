@@ -19,15 +19,26 @@ def chrome_trace(records: Sequence[Record]) -> str:
             events.append(_named("thread_name", f"worker {worker}", pid=index, tid=worker))
         for span in spans:
             start_us, end_us = span.start_s * 1e6, span.end_s * 1e6
-            events.append({
-                "ph": "X", "name": span.activity, "pid": index, "tid": span.worker,
-                "ts": start_us, "dur": end_us - start_us,
-            })  # fmt: skip
+            events.append(
+                {
+                    "ph": "X",
+                    "name": span.activity,
+                    "pid": index,
+                    "tid": span.worker,
+                    "ts": start_us,
+                    "dur": end_us - start_us,
+                }
+            )
         for point in record.points("train_loss"):
-            events.append({
-                "ph": "C", "name": "training loss", "pid": index, "ts": point.time_s * 1e6,
-                "args": {"loss": point.value},
-            })  # fmt: skip
+            events.append(
+                {
+                    "ph": "C",
+                    "name": "training loss",
+                    "pid": index,
+                    "ts": point.time_s * 1e6,
+                    "args": {"loss": point.value},
+                }
+            )
     return to_json({"traceEvents": events, "displayTimeUnit": "ms"})
 
 

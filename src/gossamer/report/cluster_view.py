@@ -121,7 +121,8 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             state or _note(row),
         )
     if failures := [line for row in workers.values() if (line := _failures(row))]:
-        table.caption, table.caption_justify = Text("\n".join(failures), "yellow"), "left"
+        table.caption = Text("\n".join(failures), "yellow")
+        table.caption_justify = "left"
     return table
 
 

@@ -156,8 +156,11 @@ class Comparison:
         directory: Path | None = None,
         is_plan: bool = False,
     ) -> None:
-        self.path, self.entries, self.tuning = path, list(entries), tuning
-        self.directory, self.is_plan = directory or Path.cwd(), is_plan
+        self.path = path
+        self.entries = list(entries)
+        self.tuning = tuning
+        self.directory = directory or Path.cwd()
+        self.is_plan = is_plan
         self._is_new = self._made_folder = False
 
     @classmethod
@@ -185,7 +188,8 @@ class Comparison:
             update={"threads": recipe.run.threads or torch.get_num_threads()}
         )
         comparison = cls(path, entries, tuning, directory=directory, is_plan=is_plan)
-        comparison._is_new, comparison._made_folder = True, made_folder
+        comparison._is_new = True
+        comparison._made_folder = made_folder
         common = dump_recipe(recipe.model_copy(update={"run": run}))
         try:
             write_atomically(path / "config.toml", common)
@@ -217,7 +221,8 @@ class Comparison:
 
     def plan(self, entries: Sequence[ComparedRun], tuning: Tuning | None = None) -> None:
         """Set which runs there are, and what is to be tuned before them."""
-        self.entries, self.tuning = list(entries), tuning
+        self.entries = list(entries)
+        self.tuning = tuning
         content: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
             "directory": str(self.directory),

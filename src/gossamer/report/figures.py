@@ -128,9 +128,14 @@ def _draw_losses(
         if len(group) > 1:
             for source in (trained, evaluated):
                 plot.varea(
-                    "x", "low", "high", source=source, fill_color=colour, fill_alpha=0.15,
+                    "x",
+                    "low",
+                    "high",
+                    source=source,
+                    fill_color=colour,
+                    fill_alpha=0.15,
                     legend_label=shown,
-                )  # fmt: skip
+                )
         alpha = 0.45 if len(evaluated.data["x"]) else 1.0  # faint only beside the evaluations
         plot.line(
             "x", "loss", source=trained, line_color=colour, line_alpha=alpha, legend_label=shown
@@ -184,15 +189,22 @@ def timeline_plot(record: Record, name: str) -> Plot:
         from bokeh.models import HoverTool, Range1d
 
         plot = _figure(
-            x_axis_label=label, y_axis_label="worker",
+            x_axis_label=label,
+            y_axis_label="worker",
             frame_height=40 + 26 * len(workers),
-        )  # fmt: skip
+        )
         for activity, source in sources.items():
             plot.hbar(
-                y="worker", left="start", right="end", height=0.8, source=source,
-                color=_ACTIVITY_COLOURS[activity], line_width=0, legend_label=activity,
+                y="worker",
+                left="start",
+                right="end",
+                height=0.8,
+                source=source,
+                color=_ACTIVITY_COLOURS[activity],
+                line_width=0,
+                legend_label=activity,
                 name=activity,
-            )  # fmt: skip
+            )
         plot.add_tools(
             HoverTool(tooltips=[("worker @worker", "$name"), ("for", "@seconds{0.00} s")])
         )
@@ -226,9 +238,15 @@ def exchange_plot(record: Record, name: str) -> Plot:
             x_axis_label="to worker", y_axis_label="from worker", frame_height=280, max_width=460
         )
         plot.rect(
-            "receiver", "sender", 0.92, 0.92, source=sources["exchanges"], color=COLOURS[1],
-            fill_alpha="share", line_alpha=0.4,
-        )  # fmt: skip
+            "receiver",
+            "sender",
+            0.92,
+            0.92,
+            source=sources["exchanges"],
+            color=COLOURS[1],
+            fill_alpha="share",
+            line_alpha=0.4,
+        )
         plot.add_tools(HoverTool(tooltips=[("@sender to @receiver", "in @rounds rounds")]))
         plot.xaxis.ticker = plot.yaxis.ticker = ticks
         plot.y_range = Range1d(start=ticks[-1] + 0.6 if ticks else 1, end=-0.6)
@@ -272,10 +290,16 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
         for name, source in sources.items():
             if name.startswith(_SPIKES):
                 plot.scatter(
-                    "round", "value", source=source, marker="x", size=14, line_width=3,
-                    color="#d4566a", legend_label="the training loss jumped",
+                    "round",
+                    "value",
+                    source=source,
+                    marker="x",
+                    size=14,
+                    line_width=3,
+                    color="#d4566a",
+                    legend_label="the training loss jumped",
                     name=name.removeprefix(_SPIKES),
-                )  # fmt: skip
+                )
                 continue
             colour = colours[name]
             plot.line("round", "value", source=source, color=colour, legend_label=name)
@@ -309,9 +333,10 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
         from bokeh.models import HoverTool
 
         plot = _figure(
-            x_axis_label=f"sent by all workers ({unit.name})", y_range=list(sent)[::-1],
+            x_axis_label=f"sent by all workers ({unit.name})",
+            y_range=list(sent)[::-1],
             frame_height=40 + 30 * len(sent),
-        )  # fmt: skip
+        )
         colours = [colour for colour, _ in zip(itertools.cycle(COLOURS), kinds)]
         plot.hbar_stack(
             kinds, y="run", height=0.7, source=sources["bytes"], color=colours, legend_label=kinds
@@ -342,15 +367,18 @@ def _figure(**options: Any) -> Figure:
         axis.axis_label_text_color = axis.major_label_text_color = INK
         axis.axis_line_color = axis.major_tick_line_color = axis.minor_tick_line_color = INK
         axis.axis_label_text_font_style = "normal"
-    plot.grid.grid_line_color, plot.grid.grid_line_alpha = INK, 0.25
+    plot.grid.grid_line_color = INK
+    plot.grid.grid_line_alpha = 0.25
     return plot
 
 
 def _place_legend(plot: Figure) -> None:
     """Put the legend below the curves; a click on a name hides what it names."""
     (legend,) = plot.legend
-    legend.click_policy, legend.location = "hide", "top_left"
+    legend.click_policy = "hide"
+    legend.location = "top_left"
     legend.label_text_color = INK
     legend.background_fill_color = legend.border_line_color = None
-    legend.label_text_font_size, legend.spacing = "12px", 0
+    legend.label_text_font_size = "12px"
+    legend.spacing = 0
     plot.add_layout(legend, "below")

@@ -45,13 +45,15 @@ class FollowedRun:
         losses = [w["loss"] for w in workers if w["loss"] is not None]
         told = [event["round"] for event in self._events if event["kind"] == "round"]
         if done > max(told, default=0):
-            self._events.append({
-                "kind": "round",
-                "round": done,
-                "time_s": time_s,
-                "train_loss": sum(losses) / len(losses) if losses else None,
-                "bytes_sent_total": sum(w["bytes_sent"] for w in workers),
-            })  # fmt: skip
+            self._events.append(
+                {
+                    "kind": "round",
+                    "round": done,
+                    "time_s": time_s,
+                    "train_loss": sum(losses) / len(losses) if losses else None,
+                    "bytes_sent_total": sum(w["bytes_sent"] for w in workers),
+                }
+            )
         alive = [w for w in workers if w["alive"]]
         row = {
             "method": self._address,
@@ -80,7 +82,13 @@ class FollowedRun:
                 times[key] = min(max(0.0, worker[key] - before[key]), left_s)
                 left_s -= times[key]
             is_new_round = worker["rounds_completed"] > before["rounds_completed"]
-            self._events.append({
-                "kind": "activity", "worker": index, "time_s": time_s, "training_s": left_s,
-                **times, "sent_to": worker["sent_to"] if is_new_round else [],
-            })  # fmt: skip
+            self._events.append(
+                {
+                    "kind": "activity",
+                    "worker": index,
+                    "time_s": time_s,
+                    "training_s": left_s,
+                    **times,
+                    "sent_to": worker["sent_to"] if is_new_round else [],
+                }
+            )

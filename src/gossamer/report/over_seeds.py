@@ -41,7 +41,8 @@ def over_seeds(groups: Sequence[Sequence[Row]]) -> list[dict[str, Any]]:
             row["verdict"] = "lowest"
         elif mean is not None and best is not None:
             above = _difference(found, losses[best])
-            row["above_lowest"], row["above_lowest_half"] = above.mean, _finite(above.half)
+            row["above_lowest"] = above.mean
+            row["above_lowest_half"] = _finite(above.half)
             row["verdict"] = above.verdict(less_is_better=True)
         rows.append(row)
     return rows

@@ -112,11 +112,13 @@ class Page:
             }
             for plot in self.plots
         }
-        return to_json({
-            "shape": self._shape,
-            "results": self._results(),
-            "columns": columns,
-        })  # fmt: skip
+        return to_json(
+            {
+                "shape": self._shape,
+                "results": self._results(),
+                "columns": columns,
+            }
+        )
 
     @property
     def _shape(self) -> str:

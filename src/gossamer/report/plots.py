@@ -166,7 +166,9 @@ def _draw_curves(plot: Axes, near: Mapping[str, Columns], unit: Unit, share: flo
     colours = itertools.cycle(COLOURS)
     rows = sorted(near, key=lambda name: -near[name]["x"][-1])
     for label, curve in near.items():
-        colour, xs, ys = next(colours), curve["x"] / unit.size, curve["loss"]
+        colour = next(colours)
+        xs = curve["x"] / unit.size
+        ys = curve["loss"]
         plot.plot(xs, ys, marker="o", markersize=4, linewidth=2, color=colour)
         if (curve["low"] < curve["high"]).any():
             plot.fill_between(xs, curve["low"], curve["high"], color=colour, alpha=0.15, lw=0)

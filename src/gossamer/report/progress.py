@@ -129,10 +129,12 @@ class RunProgress:
         self._display = display
         self.latest: dict[str, Any] = {}
         self.is_over = False
-        self._shown_at, self._warnings = 0.0, 0
+        self._shown_at = 0.0
+        self._warnings = 0
 
     def on_start(self, total_steps: int, start_steps: int) -> None:
-        self.total_steps, self.steps = total_steps, start_steps
+        self.total_steps = total_steps
+        self.steps = start_steps
         self._display.say_once(self._note)
 
     def on_steps(self, num_steps: int) -> None:

@@ -21,13 +21,11 @@ from gossamer.utils.checkpoint_folders import is_locked
 
 Event = Mapping[str, Any]
 
-TRAINING, HIDDEN, BLOCKED, DEAD, JOINING = (
-    "training",
-    "training, with communication behind it",
-    "blocked by communication",
-    "dead",
-    "joining",
-)
+TRAINING = "training"
+HIDDEN = "training, with communication behind it"
+BLOCKED = "blocked by communication"
+DEAD = "dead"
+JOINING = "joining"
 ACTIVITIES = (TRAINING, HIDDEN, BLOCKED, DEAD, JOINING)
 _LENGTHS = {
     HIDDEN: "hidden_s",
@@ -250,10 +248,12 @@ def by_seeds(records: Sequence[Record]) -> dict[str, list[Record]]:
 
 def table_rows(records: Sequence[Record]) -> list[dict[str, Any]]:
     """Return the rows of a table: one for all runs that differ in nothing but their seed."""
-    return over_seeds([
-        [{**record.row, "label": name} for record in group]
-        for name, group in by_seeds(records).items()
-    ])  # fmt: skip
+    return over_seeds(
+        [
+            [{**record.row, "label": name} for record in group]
+            for name, group in by_seeds(records).items()
+        ]
+    )
 
 
 def differing_settings(records: Sequence[Record]) -> dict[str, list[Any]]:

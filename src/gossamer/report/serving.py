@@ -28,7 +28,8 @@ class PageServer(ThreadingHTTPServer):
     daemon_threads = True
 
     def __init__(self, page: Callable[[], Page], port: int = 0) -> None:
-        self.page, self._token = page, secrets.token_urlsafe(16)
+        self.page = page
+        self._token = secrets.token_urlsafe(16)
         super().__init__((_HERE, port), _Handler)
 
     @property

@@ -65,8 +65,9 @@ def sweep_as_svg(sweep: Sweep) -> bytes:
             xs, ys = zip(*found, strict=True)
             colour = COLOURS[index % len(COLOURS)]
             style = "-" if index < len(COLOURS) else "--"
-            plot.plot(xs, ys, style, marker="o", markersize=4, linewidth=2, color=colour,
-                      label=method)  # fmt: skip
+            plot.plot(
+                xs, ys, style, marker="o", markersize=4, linewidth=2, color=colour, label=method
+            )
         plot.set_xticks(list(sweep.ticks), list(sweep.ticks.values()))
         plot.set_xlabel(sweep.key)
         plot.set_ylabel("time spent training (%)")

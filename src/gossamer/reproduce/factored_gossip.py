@@ -31,9 +31,15 @@ UTILISATION: dict[str, tuple[float | None, float | None]] = {  # percent at thes
 
 
 def utilisation(
-    name: str, bandwidth: str, *, workers: int = 8, inner_steps: int = 100, rounds: int = 2,
-    latency: str = "0ms", failure_probability: float = 0.0,
-) -> float:  # fmt: skip
+    name: str,
+    bandwidth: str,
+    *,
+    workers: int = 8,
+    inner_steps: int = 100,
+    rounds: int = 2,
+    latency: str = "0ms",
+    failure_probability: float = 0.0,
+) -> float:
     """Return the utilisation in percent of a method that trains the paper's 1.5B model."""
     network = Network(bandwidth=bandwidth, latency=latency, failure_probability=failure_probability)
     result = simulate(

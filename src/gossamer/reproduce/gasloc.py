@@ -36,9 +36,12 @@ def _graphs_table(order: Order) -> list[Findings]:
         sums = np.zeros((2, workers, workers))
         for index in range(_GRAPHS):
             graph = mixing_graph(
-                parse_topology(name), "metropolis", seed=0, round_index=index,
+                parse_topology(name),
+                "metropolis",
+                seed=0,
+                round_index=index,
                 members=range(workers),
-            )  # fmt: skip
+            )
             laplacian = scale * graph.laplacian()
             sums += (laplacian, laplacian @ laplacian)
         row: list[str | float | None] = [label]

@@ -75,7 +75,8 @@ class _Followed:
     """A transfer whose end is one of a course's events."""
 
     def __init__(self, transfer: Transfer, recorder: Recorder, message: Outgoing) -> None:
-        self._transfer, self._recorder = transfer, recorder
+        self._transfer = transfer
+        self._recorder = recorder
         self._key = ("sent", message.dst, message.tag)
         self.cancel = transfer.cancel
 
@@ -148,26 +149,42 @@ class WorkerContext(Outlet, Mail):
         beside: Beside | None = None,
         endpoint_copies: bool = False,
     ) -> None:
-        self.worker, self.num_workers, self.num_rounds = worker, num_workers, num_rounds
+        self.worker = worker
+        self.num_workers = num_workers
+        self.num_rounds = num_rounds
         self.syncers = tuple(range(num_workers, num_workers + num_syncers))
-        self.seed, self.deadline, self.replica = seed, deadline_s, replica
-        self.norm_ratio_max, self.tokens = norm_ratio_max, training.tokens
-        self.cuts_averages, self._settings = cuts_averages, training
-        self._trainer, self._endpoint, self._beside = trainer, endpoint, beside
+        self.seed = seed
+        self.deadline = deadline_s
+        self.replica = replica
+        self.norm_ratio_max = norm_ratio_max
+        self.tokens = training.tokens
+        self.cuts_averages = cuts_averages
+        self._settings = training
+        self._trainer = trainer
+        self._endpoint = endpoint
+        self._beside = beside
         self._copies = not endpoint_copies
-        self._members, self._boundary, self._report = members, boundary, report
-        self._warn, self._warned_of = warn, set[str]()
+        self._members = members
+        self._boundary = boundary
+        self._report = report
+        self._warn = warn
+        self._warned_of = set[str]()
         self.exchanges = Exchanges()
         self._recv_errors: dict[tuple[str, int], str] = {}  # of this round, by kind and peer
-        self.progress, self._ledger, self._recorded = progress, ledger, recorded
-        self._connected, self._joining = connected, joining
+        self.progress = progress
+        self._ledger = ledger
+        self._recorded = recorded
+        self._connected = connected
+        self._joining = joining
         self._present_syncers = present_syncers
-        self.encoding, self.continues = Encoding(), False
+        self.encoding = Encoding()
+        self.continues = False
         self.round_index = 0
         self.round_loss: float | None = None  # mean training loss since the boundary before
         self.round_activity: dict[str, Any] | None = None  # see `Activity.end_round`
         self.left_out: list[int] = []  # members without which an average of this round was repeated
-        self._loss_sum, self._loss_steps = 0.0, 0
+        self._loss_sum = 0.0
+        self._loss_steps = 0
         progress.forget_round()
 
     # ------------------------------------------------------------------------------- questions
@@ -180,7 +197,9 @@ class WorkerContext(Outlet, Mail):
 
     def end_method(self) -> None:
         """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
-        self.encoding, self.recorder, self.norm_ratio_max = Encoding(), None, None
+        self.encoding = Encoding()
+        self.recorder = None
+        self.norm_ratio_max = None
         self._settings = self._settings.model_copy(update={"batch_sizes": None})
 
     @property
@@ -485,20 +504,25 @@ class WorkerContext(Outlet, Mail):
         if self.worker in self.syncers:  # a syncer is in no round
             await self._pass_boundary(state)
             return
-        progress, self.round_index = self.progress, state.rounds_completed
+        progress = self.progress
+        self.round_index = state.rounds_completed
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None
         if self.round_loss is not None:
             progress.loss = self.round_loss if math.isfinite(self.round_loss) else None
-        self._loss_sum, self._loss_steps = 0.0, 0
+        self._loss_sum = 0.0
+        self._loss_steps = 0
         self.round_activity = progress.end_round()
         progress.counter += 1
-        progress.rounds_completed, progress.repeats = state.rounds_completed, False
-        progress.in_vain_s, progress.blame = {}, None
+        progress.rounds_completed = state.rounds_completed
+        progress.repeats = False
+        progress.in_vain_s = {}
+        progress.blame = None
         self._recv_errors.clear()
         self._endpoint.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
         if state.rounds_completed < self.num_rounds:
-            self.left_out, progress.round_started = [], state.rounds_completed
+            self.left_out = []
+            progress.round_started = state.rounds_completed
         self._report()
 
     async def _pass_boundary(self, state: MethodState) -> None:
@@ -530,7 +554,8 @@ class _Rounds:
     """
 
     def __init__(self, ctx: WorkerContext, state: MethodState) -> None:
-        self._ctx, self._state = ctx, state
+        self._ctx = ctx
+        self._state = state
         self._inside = False
 
     def __aiter__(self) -> _Rounds:

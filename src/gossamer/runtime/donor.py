@@ -38,7 +38,9 @@ class Donor:
     def __init__(
         self, worker: int, pack: Pack, reassign: Callable[[Entry, str], Awaitable[None]]
     ) -> None:
-        self._worker, self._pack, self._reassign = worker, pack, reassign
+        self._worker = worker
+        self._pack = pack
+        self._reassign = reassign
         self._passed = -1  # the newest boundary at which joiners were served
         self._served: set[Entry] = set()  # membership tests only
         self._tasks: list[asyncio.Task[None]] = []

@@ -34,7 +34,8 @@ class Letterbox:
         """Keep a letter, unless one as new has come before; whether it is kept."""
         if letter.step <= self.newest_step(key):
             return False
-        self._letters[key], self._newest[key] = letter, letter.step
+        self._letters[key] = letter
+        self._newest[key] = letter.step
         self.notify()
         return True
 
@@ -49,7 +50,8 @@ class Letterbox:
     def notify(self) -> None:
         """Wake the tasks that wait for news."""
         self._news += 1
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for waiter in waiting:
             _end(waiter)
 

@@ -141,7 +141,8 @@ class Mailbox(Generic[P]):
     def fail(self, incoming: P, error: CommError) -> None:
         """Tell the receiver that a parcel will not come, or must not be taken."""
         if incoming.is_coming or incoming.state == "arrived":
-            incoming.state, incoming.error = "failed", error
+            incoming.state = "failed"
+            incoming.error = error
             self._release(incoming)
             if (
                 self._incoming.get(incoming.key) is incoming
@@ -213,7 +214,8 @@ class Mailbox(Generic[P]):
                 raise error
             incoming = await self._wait(key, timeout_s)
         if incoming.error is not None:
-            incoming.state, incoming.told = "failed", True
+            incoming.state = "failed"
+            incoming.told = True
             raise incoming.error
         payload = incoming.payload
         check(payload is not None, "a message that has arrived has a payload")
@@ -235,7 +237,8 @@ class Mailbox(Generic[P]):
         check(key not in self._waiting, f"two tasks wait for the same message: {key}")
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[P] = loop.create_future()
-        self._waiting[key], self._waits_since[key] = waiter, loop.time()
+        self._waiting[key] = waiter
+        self._waits_since[key] = loop.time()
         self._is_awaited(key)
         if timeout_s < math.inf:
             self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
@@ -299,7 +302,8 @@ class Mailbox(Generic[P]):
         # All their parcels count, as the awaited one may have to wait for its turn.
         parcels = self._incoming.values() if senders else ()
         now = sum(p.bytes_so_far for p in parcels if p.key[0] in senders and p.is_coming)
-        before, average.bytes_so_far = average.bytes_so_far, now
+        before = average.bytes_so_far
+        average.bytes_so_far = now
         if now not in (0, before):
             average.renew()
             average.renewals += 1

@@ -86,7 +86,8 @@ class Participant(ABC):
         is_older = self._view is not None and view.revision < self._view.revision
         if is_older and not self._counts_anew:
             return
-        self._view, self._counts_anew = view, False
+        self._view = view
+        self._counts_anew = False
         self._peers.apply(view)
         self._log = view.log.member_log
         self._at_news(view)
@@ -95,7 +96,9 @@ class Participant(ABC):
 
     def _forget_run(self) -> None:
         """Discard what belongs to the present run, to join another."""
-        self._view, self._log, self._out_of_sync = None, MemberLog(()), None
+        self._view = None
+        self._log = MemberLog(())
+        self._out_of_sync = None
         self._in_method = self._was_evicted = False
 
     def on_evicted(self, error: OutOfSync, incarnation: int) -> None:
@@ -167,7 +170,8 @@ class Participant(ABC):
                     await self._run_method(state)
                 return state
             except OutOfSync as error:
-                self._in_method, self._was_evicted = False, True
+                self._in_method = False
+                self._was_evicted = True
                 self._emit("out_of_sync", {"reason": str(error)})
                 if self._saves_and_ends or self.peer_id in self._newest_view().leaving:
                     raise Interrupted("given up before it could end in order") from None

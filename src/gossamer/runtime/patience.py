@@ -60,8 +60,12 @@ class Patience:
         is_working: Callable[[], bool],
         warn: Callable[[str, str], None],
     ) -> None:
-        self._worker, self._deadline_s, self._progress = worker, deadline_s, progress
-        self._send, self._is_working, self._warn = send, is_working, warn
+        self._worker = worker
+        self._deadline_s = deadline_s
+        self._progress = progress
+        self._send = send
+        self._is_working = is_working
+        self._warn = warn
         self._every_s = deadline_s / LOOKS
         self._parts = itertools.count()
         self._awaited: Counter[int] = Counter()  # open blocks, by peer

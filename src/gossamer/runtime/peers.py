@@ -44,7 +44,9 @@ class Peers:
     def __init__(
         self, worker: int, transport: ParticipantTransport, lost: Callable[[int], None]
     ) -> None:
-        self._worker, self._transport, self._lost = worker, transport, lost
+        self._worker = worker
+        self._transport = transport
+        self._lost = lost
         self._known: dict[int, tuple[int, str]] = {}  # worker: incarnation, address
 
     def apply(self, view: View) -> None:

@@ -43,7 +43,9 @@ class Activity:
 
     def forget_round(self) -> None:
         """Discard the times of the last round, as another process of the worker continues."""
-        self._since_s, self.trainings, self.waits = None, 0, 0
+        self._since_s = None
+        self.trainings = 0
+        self.waits = 0
 
     def end_round(self) -> dict[str, Any] | None:
         """Return the times of the round that ends now; None if this process did not begin it.
@@ -59,7 +61,8 @@ class Activity:
             "blocked_s": self._blocked_s,
             "sent_to": list(self.last_sent_to),
         }
-        was_seen, self._since_s = self._since_s is not None, asyncio.get_running_loop().time()
+        was_seen = self._since_s is not None
+        self._since_s = asyncio.get_running_loop().time()
         self._hidden_s = self._training_s = self._blocked_s = 0.0
         self.sent_to.clear()
         return times if was_seen else None
@@ -73,7 +76,8 @@ class Activity:
         if self._since_s is None:
             return
         now_s = asyncio.get_running_loop().time()
-        passed_s, self._since_s = now_s - self._since_s, now_s
+        passed_s = now_s - self._since_s
+        self._since_s = now_s
         if not self.trainings:
             self._blocked_s += passed_s
         elif self.waits:
@@ -114,7 +118,8 @@ class Progress(Activity):
 
     def count_bytes(self, total: int) -> None:
         """Count the bytes that have moved so far, as a transfer may take longer than a lease."""
-        before, self._moved = self._moved, total // PROGRESS_BYTES
+        before = self._moved
+        self._moved = total // PROGRESS_BYTES
         if self._moved > before:
             self.count()
 
@@ -146,9 +151,12 @@ class Progress(Activity):
         for (peer, _), seconds in self.in_vain_s.items():
             in_vain_s[peer] = in_vain_s.get(peer, 0.0) + seconds
         return {
-            "waiting": self.is_waiting, "repeats": self.repeats, "blame": self.blame,
-            "in_vain_s": tuple(in_vain_s.items())[:PEERS_SHOWN], "trains": self.trainings > 0,
-        }  # fmt: skip
+            "waiting": self.is_waiting,
+            "repeats": self.repeats,
+            "blame": self.blame,
+            "in_vain_s": tuple(in_vain_s.items())[:PEERS_SHOWN],
+            "trains": self.trainings > 0,
+        }
 
     @property
     def is_waiting(self) -> bool:

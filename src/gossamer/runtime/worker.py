@@ -75,7 +75,8 @@ class Worker(Participant):
         """Return a warning for each worker that takes part, and can no longer be reached."""
         peers = self._newest_view().peers if unreached else ()
         there = {p.worker for p in peers if p.role == "worker" and p.phase in _TAKING_PART}
-        before, self._cut_off = self._cut_off, tuple(peer for peer in unreached if peer in there)
+        before = self._cut_off
+        self._cut_off = tuple(peer for peer in unreached if peer in there)
         return [
             f"worker {self.peer_id} cannot reach worker {peer}: the run goes on around that link, or "
             f"without one of the two"

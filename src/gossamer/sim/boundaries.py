@@ -55,7 +55,8 @@ class Boundaries:
         can_be_saved: Callable[[], bool],
         saved: Saved | None = None,
     ) -> None:
-        self._run, self._ending = run, ending
+        self._run = run
+        self._ending = ending
         self._open: dict[int, Boundary] = {}
         self._losses: dict[int, list[float]] = {}  # by round
         self._records: dict[int, dict[str, list[float]]] = {}
@@ -213,7 +214,8 @@ class Boundaries:
     def _restore(self, content: Content) -> None:
         """Take over the open boundaries that `_content` returned."""
         plain, tensors = content
-        self._losses, self._records = dict(plain["losses"]), dict(plain["records"])
+        self._losses = dict(plain["losses"])
+        self._records = dict(plain["records"])
         for round_index, measured, passed in plain["cuts"]:
             cut = self._open[round_index] = Boundary(round_index, measured, dict(passed))
             for worker in cut.passed_ns if measured else ():

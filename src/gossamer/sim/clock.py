@@ -255,7 +255,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         if outer is not None and outer_task is not None:  # Python 3.14 allows one in a thread
             asyncio._leave_task(outer, outer_task)
         asyncio._set_running_loop(self)
-        self._running, self._stopping = True, False
+        self._running = True
+        self._stopping = False
         try:
             self._run_events(max_events)
         except (KeyboardInterrupt, SystemExit) as interrupt:
@@ -335,7 +336,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 # KeyboardInterrupt and SystemExit have left the loop already when they happened
                 if isinstance(error, Exception):
                     lost.append(error)
-        self._failed, self._lost = [], []
+        self._failed = []
+        self._lost = []
         return lost
 
     def _raise_lost(self) -> None:

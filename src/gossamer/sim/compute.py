@@ -35,10 +35,11 @@ class Timing(Settings):
     """The simulated time of a step, and the model size for which transfers are timed."""
 
     parameters: Count | None = Field(
-        default=None, ge=1,
+        default=None,
+        ge=1,
         description="number of parameters for which transfers are timed, to simulate a larger "
         "model than the one that is trained; left out: the model's own",
-    )  # fmt: skip
+    )
     payload_dtype: PayloadDtype | None = Field(
         default=None,
         description="number format for which transfers are timed; left out: that of the data "
@@ -53,10 +54,12 @@ class Timing(Settings):
         "out: 1 for all",
     )
     jitter: float = Field(
-        default=0.0, ge=0, le=100,
+        default=0.0,
+        ge=0,
+        le=100,
         description="random variation of the step time: standard deviation as a share of the "
         "mean (log-normal)",
-    )  # fmt: skip
+    )
     stall_probability: float = Field(
         default=0.0, ge=0, lt=1, description="probability that a step takes `stall_time` longer"
     )
@@ -95,7 +98,8 @@ class ComputeModel:
     def __init__(self, timing: Timing, faults: FaultPlan, num_workers: int, seed: int) -> None:
         timing.validate_for(num_workers)
         self.timing = timing
-        self._faults, self._seed = faults, seed
+        self._faults = faults
+        self._seed = seed
         later = faults.num_workers - num_workers  # places of syncers, and of workers that join
         self._speeds = (timing.speeds or (1.0,) * num_workers) + (1.0,) * later
         self._step_ns = [max(1, to_ns(timing.step_time / speed)) for speed in self._speeds]
@@ -103,12 +107,15 @@ class ComputeModel:
         self._is_random = timing.jitter > 0 or timing.stall_probability > 0
         # A log-normal of mean exactly 1 and relative standard deviation `jitter`.
         variance = math.log1p(timing.jitter**2)
-        self._log_deviation, self._log_mean = math.sqrt(variance), -variance / 2
+        self._log_deviation = math.sqrt(variance)
+        self._log_mean = -variance / 2
 
     def finish_ns(self, worker: int, start_ns: int, first_step: int, num_steps: int) -> int:
         """Return when `num_steps` steps from `first_step` on, begun at `start_ns`, are done."""
         check(num_steps >= 0, f"cannot do {num_steps} steps")
-        now_ns, step, end = start_ns, first_step, first_step + num_steps
+        now_ns = start_ns
+        step = first_step
+        end = first_step + num_steps
         while step < end:
             change_ns = self._faults.next_compute_change(worker, now_ns)
             if self._is_disturbed(worker, now_ns):

@@ -62,8 +62,12 @@ class SimCoordinator:
     """The coordinator of a simulated run."""
 
     def __init__(self, run: RunState, boundaries: Boundaries, ending: Ending) -> None:
-        self._run, self._boundaries, self._ending = run, boundaries, ending
-        self._loop, self._plan, membership = run.loop, run.plan, run.membership
+        self._run = run
+        self._boundaries = boundaries
+        self._ending = ending
+        self._loop = run.loop
+        self._plan = run.plan
+        membership = run.membership
         self.view = view_of(membership)  # the newest that was sent
         self._latency_ns = max(1, to_ns(run.settings.network.latency))
         self._keepalive_ns = to_ns(membership.plan.keepalive_s)
@@ -139,10 +143,13 @@ class SimCoordinator:
             self._run.membership.revision = self.view.revision + 1  # newer than all that was sent
         else:
             self._run.membership = Membership(plan, self._run.membership.run_id, now_s=now_s)
-        self._store, self._loses_store = None, False
+        self._store = None
+        self._loses_store = False
         for seat in self._run.membership.seats:
             if seat.role == "syncer":  # they have no connection that could be lost
-                seat.attached, seat.settling, seat.suspicion = True, False, None
+                seat.attached = True
+                seat.settling = False
+                seat.suspicion = None
         for process in list(self._here.values()):
             self._to_coordinator(process.peer_id, self._attach, process)
         self.commit()
@@ -239,8 +246,9 @@ class SimCoordinator:
         if self._here.get(process.peer_id) is process and self._is_quiet(process.peer_id):
             self._detach(process.peer_id, process.incarnation)
             back_ns = self._plan.in_reach_at(process.peer_id, self._loop.time_ns())
-            self._loop.call_at_ns(back_ns, self._to_coordinator, process.peer_id, self._attach,
-                                  process)  # fmt: skip
+            self._loop.call_at_ns(
+                back_ns, self._to_coordinator, process.peer_id, self._attach, process
+            )
 
     def _attach(self, process: Connected) -> None:
         if self._here.get(process.peer_id) is not process:
@@ -248,8 +256,9 @@ class SimCoordinator:
         try:
             self._run.membership.attach(process.watch(), self._event_s())
         except EventRefused as refused:
-            self._after(process.peer_id, process.on_evicted, OutOfSync(str(refused)),
-                        process.incarnation)  # fmt: skip
+            self._after(
+                process.peer_id, process.on_evicted, OutOfSync(str(refused)), process.incarnation
+            )
         self.commit()
 
     # -------------------------------------------------------------------------------- messages

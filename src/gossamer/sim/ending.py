@@ -20,7 +20,9 @@ class Ending:
     """
 
     def __init__(self, run: RunState, stop: StopFlag, newest_round: int = -1) -> None:
-        self._run, self._stop, self._newest_round = run, stop, newest_round
+        self._run = run
+        self._stop = stop
+        self._newest_round = newest_round
         self._stop_round: int | None = None
         self.over: asyncio.Future[None] = run.loop.create_future()
 

@@ -121,29 +121,44 @@ class RunState:
         next_look: tuple[int, bool] | None = None,
         history: Sequence[dict[str, Any]] = (),
     ) -> None:
-        self.settings, self.engine, self.listener = settings, engine, listener
-        self.method, self.measure, self.timing = settings.method, settings.measure, settings.timing
-        self.num_workers, self.num_rounds = settings.num_workers, settings.num_rounds
-        self.seed, self.header, self.next_look = settings.seed, header, next_look
+        self.settings = settings
+        self.engine = engine
+        self.listener = listener
+        self.method = settings.method
+        self.measure = settings.measure
+        self.timing = settings.timing
+        self.num_workers = settings.num_workers
+        self.num_rounds = settings.num_rounds
+        self.seed = settings.seed
+        self.header = header
+        self.next_look = next_look
         # Abstract to the type checker alone: sockets and signals have no place in virtual time.
         self.loop = VirtualLoop(start_ns)  # type: ignore[abstract]
         places = count_peers(self.method, self.num_workers, settings.faults)
         self.plan = FaultPlan(settings.faults, places, self.seed, num_training=self.num_workers)
         self.network = SimNetwork(
-            self.loop, settings.network, places, self.plan, self.seed,
+            self.loop,
+            settings.network,
+            places,
+            self.plan,
+            self.seed,
             beside=self.method.places_beside(self.num_workers),
-        )  # fmt: skip
+        )
         self.compute = ComputeModel(settings.timing, self.plan, self.num_workers, self.seed)
         self.ledger, self.trace = Ledger(), Trace(places, header, self.loop.time_ns)
         self.post = SimMessages(self.loop, self.network, places)
         self.letters = SimLetters(self.network, places, self.post.is_alive)
         self.endpoints = [
             SimEndpoint(
-                self.post, self.letters, peer_id,
-                weigh=self._weigh, note=self.trace.note, thaw=self.thaw,
+                self.post,
+                self.letters,
+                peer_id,
+                weigh=self._weigh,
+                note=self.trace.note,
+                thaw=self.thaw,
             )
             for peer_id in range(places)
-        ]  # fmt: skip
+        ]
         rows, self.replicas = engine.new_replicas(places)
         planned = self.num_workers + self.method.num_syncers
         self.syncers = tuple(range(self.num_workers, planned))

@@ -86,8 +86,14 @@ class Sleep:
     It speaks the part of the future protocol that `asyncio.Task` uses.
     """
 
-    __slots__ = ("_asyncio_future_blocking", "_callback", "_cancelled", "_handle", "_loop",
-                 "_when_ns")  # fmt: skip
+    __slots__ = (
+        "_asyncio_future_blocking",
+        "_callback",
+        "_cancelled",
+        "_handle",
+        "_loop",
+        "_when_ns",
+    )
 
     def __init__(self, loop: Scheduler, when_ns: int) -> None:
         self._loop = loop

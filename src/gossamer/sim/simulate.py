@@ -141,10 +141,13 @@ def simulate(
     header = _header(settings, training, engine, numerics, batched=bool(batched))
     plan = _check_memory(settings, engine, free) if free is not None else None
     world = World(
-        settings, engine, header=header, listener=listener or NullListener(),
+        settings,
+        engine,
+        header=header,
+        listener=listener or NullListener(),
         stop=stop or StopFlag(),
         saved=None if resume is None else load_checkpoint(Path(resume), header),
-    )  # fmt: skip
+    )
     if plan is not None and plan.is_large:
         world.state.emit("memory", {"message": str(plan)})
     world.state.emit(

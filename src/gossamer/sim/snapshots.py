@@ -34,8 +34,11 @@ class Snapshots:
         restore: Callable[[Content], None],
         saved: Saved | None,
     ) -> None:
-        self._run, self._can_be_saved = run, can_be_saved
-        self._observed, self._restore, self._saved = observed, restore, saved
+        self._run = run
+        self._can_be_saved = can_be_saved
+        self._observed = observed
+        self._restore = restore
+        self._saved = saved
         self._absent = set(saved.going_on) if saved is not None else set()
         self._open: dict[int, CheckpointWriter] = {}
 

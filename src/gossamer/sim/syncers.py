@@ -26,7 +26,8 @@ class Syncers:
     """All syncers of a run, at the places after the workers'."""
 
     def __init__(self, run: RunState, boundaries: Boundaries) -> None:
-        self._run, self._boundaries = run, boundaries
+        self._run = run
+        self._boundaries = boundaries
         self._going_on: dict[int, int] = {}  # places of a resumed run: when each was saved
 
     def start(self) -> list[asyncio.Task[None]]:

@@ -27,7 +27,8 @@ class Trace:
     """
 
     def __init__(self, num_workers: int, header: str, now_ns: Callable[[], int]) -> None:
-        self._header, self._now_ns = header, now_ns
+        self._header = header
+        self._now_ns = now_ns
         self._chains = [b""] * num_workers
         self._recent: deque[tuple[int, int, str]] = deque(maxlen=_LINES_KEPT)
 

@@ -21,7 +21,9 @@ class SimTrainer:
     """Implements `gossamer.runtime.interfaces.Trainer` for one worker."""
 
     def __init__(self, run: RunState, boundaries: Boundaries, replica: Replica) -> None:
-        self._run, self._boundaries, self._replica = run, boundaries, replica
+        self._run = run
+        self._boundaries = boundaries
+        self._replica = replica
         self._scratch: Tensor | None = None
         # Told of all that begins, as it computes what workers do at the same time together.
         self._batched = run.engine if isinstance(run.engine, BatchedEngine) else None
@@ -52,7 +54,9 @@ class SimTrainer:
 
         So large are the batches of these steps.
         """
-        run, worker, step = self._run, self._replica.worker, self._replica.steps_completed
+        run = self._run
+        worker = self._replica.worker
+        step = self._replica.steps_completed
         begins_ns = run.loop.time_ns()
         slices = run.plan.slices_at(worker, begins_ns)
         if slices[1] == 1:

@@ -53,17 +53,23 @@ class SimWorker(Worker):
         state: MethodState | None = None,
     ) -> None:
         super().__init__()
-        self.peer_id, self.incarnation = peer_id, 0
-        self._run, self._boundaries, self._coordinator = run, boundaries, coordinator
-        self._method, self._moments = run.method, run.moments
-        self._replica, self._transport = run.replicas[peer_id], run.endpoints[peer_id]
+        self.peer_id = peer_id
+        self.incarnation = 0
+        self._run = run
+        self._boundaries = boundaries
+        self._coordinator = coordinator
+        self._method = run.method
+        self._moments = run.moments
+        self._replica = run.replicas[peer_id]
+        self._transport = run.endpoints[peer_id]
         self._peers = Peers(peer_id, self._transport, lambda lost: None)
         self._donor = Donor(peer_id, self._pack, self._reassign)
         self._disk = run.disks[peer_id]
         self._state = state
         self._skips_boundary = state is not None
         self.progress = run.stats[peer_id]
-        self.progress.round_started, self.progress.rounds_completed = -1, 0
+        self.progress.round_started = -1
+        self.progress.rounds_completed = 0
         self.progress.forget_round()
 
     # ----------------------------------------------------------------------------- coordinator
@@ -86,8 +92,9 @@ class SimWorker(Worker):
         """Return the worker's position in the run, for its messages."""
         progress = self.progress
         return {
-            "round_started": progress.round_started, "rounds_completed": progress.rounds_completed,
-        }  # fmt: skip
+            "round_started": progress.round_started,
+            "rounds_completed": progress.rounds_completed,
+        }
 
     def known_view(self) -> View:
         """Return the newest view of the run that this process has."""
@@ -207,7 +214,8 @@ class SimWorker(Worker):
 
     async def _enter(self) -> MethodState | None:
         if self._state is not None:
-            state, self._state = self._state, None
+            state = self._state
+            self._state = None
             self._ctx = self._new_context()
             self._ctx.continues = True
             return state

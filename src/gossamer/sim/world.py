@@ -46,9 +46,11 @@ class World:
         resumed: dict[str, Any] = {}
         if saved is not None:
             resumed = {
-                "start_ns": saved.time_ns, "members": saved.members, "history": saved.history,
+                "start_ns": saved.time_ns,
+                "members": saved.members,
+                "history": saved.history,
                 "next_look": saved.next_look,
-            }  # fmt: skip
+            }
         self._saved = saved
         self.state = RunState(settings, engine, header=header, listener=listener, **resumed)
         self._ending = Ending(self.state, stop, -1 if saved is None else saved.round_index)

@@ -79,8 +79,10 @@ class CausalLMTask(SequenceTask):
         probe_sequences: int = 2,
     ) -> None:
         self.decoder = find_decoder(model, tokenizer)
-        self._data, self._column = data, column
-        self._subset, self._split_name = hub_subset, hub_split
+        self._data = data
+        self._column = column
+        self._subset = hub_subset
+        self._split_name = hub_split
         self._check_data()
         super().__init__(
             batch_size=batch_size,

@@ -51,8 +51,11 @@ class Convex(ABC, Generic[B]):
         for name, value in (("num_parameters", num_parameters), ("batch_size", batch_size)):
             if value < 1:
                 raise ConfigError(f"{name} must be at least 1, got {value}")
-        self.num_parameters, self.batch_size = num_parameters, batch_size
-        self.seed, self.noise_seed, self.dtype = seed, seed, dtype
+        self.num_parameters = num_parameters
+        self.batch_size = batch_size
+        self.seed = seed
+        self.noise_seed = seed
+        self.dtype = dtype
 
     @property
     def units_per_batch(self) -> int:
@@ -170,7 +173,9 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
             raise ConfigError(f"asymmetry must be above 0 and at most 1, got {asymmetry}")
         if not 0 <= multiplicative <= 1:
             raise ConfigError(f"multiplicative must be from 0 to 1, got {multiplicative}")
-        self.asymmetry, self.noise, self.multiplicative = asymmetry, noise, multiplicative
+        self.asymmetry = asymmetry
+        self.noise = noise
+        self.multiplicative = multiplicative
         self.curvature = power_law(num_parameters, power)  # h, fp64 [N]
         sizes = power_law(num_parameters, decay)
         coins = torch.randint(

@@ -53,7 +53,9 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
         if num_samples < 1:
             raise ConfigError(f"num_samples must be at least 1, got {num_samples}")
         check_not_negative({"power": power, "ridge": ridge})
-        self.num_samples, self.power, self.ridge = num_samples, power, ridge
+        self.num_samples = num_samples
+        self.power = power
+        self.ridge = ridge
         scales = power_law(num_parameters, power).sqrt()
         source = torch_stream(seed, "features")
         shape = (num_samples, num_parameters)

@@ -75,11 +75,13 @@ class PixelSource:
     """
 
     def __init__(self, images: LabelledImages, reference: Tensor) -> None:
-        self.labels, self._pixels = images.labels, images.pixels
+        self.labels = images.labels
+        self._pixels = images.pixels
         channels, height, width = images.pixels.shape[1:]
         self.shape = (channels, height, width)
-        counts = torch.stack([torch.bincount(c.flatten(), minlength=256)
-                              for c in reference.transpose(0, 1)]).double()  # fmt: skip
+        counts = torch.stack(
+            [torch.bincount(c.flatten(), minlength=256) for c in reference.transpose(0, 1)]
+        ).double()
         shares = counts / counts.sum(1, keepdim=True)  # exact: no sum over pixels is rounded
         values = torch.arange(256, dtype=torch.float64, device="cpu")
         means = shares @ values
@@ -108,7 +110,8 @@ class DatasetSource:
             raise ConfigError(f"{name}: a data set with a length and items by index is needed")
         if len(dataset) == 0:
             raise ConfigError(f"{name}: the data set is empty")
-        self._dataset, self._name = dataset, name
+        self._dataset = dataset
+        self._name = name
         channels, height, width = self._image(0).shape
         self.shape = (channels, height, width)
         self.labels = self._read_labels(len(dataset))
@@ -204,7 +207,8 @@ class ImageTask:
             raise ConfigError(f'split must be "iid" or "dirichlet", got {split!r}')
         if model != "cnn" and norm == "batch" and batch_size < 2:
             raise ConfigError('norm = "batch" needs batch_size 2 or more, or use norm = "group"')
-        self.train, self.test = _source(train, "train"), _source(test, "test")
+        self.train = _source(train, "train")
+        self.test = _source(test, "test")
         if self.train.shape != self.test.shape:
             raise ConfigError(
                 f"training images are {list(self.train.shape)}, held-out ones "
@@ -218,8 +222,11 @@ class ImageTask:
                 f"probe_samples must be from 1 to {held_out}, the held-out images; "
                 f"got {probe_samples}"
             )
-        self.model, self.norm, self.batch_size = model, norm, batch_size
-        self.split, self.concentration = split, concentration
+        self.model = model
+        self.norm = norm
+        self.batch_size = batch_size
+        self.split = split
+        self.concentration = concentration
         self.probe_samples = probe_samples
         self.num_classes = int(max(self.train.labels.max(), self.test.labels.max())) + 1
         if self.num_classes < 2:
@@ -275,7 +282,8 @@ class ImageTask:
                 f"{len(labels)} training images are too few for {num_workers} workers with batches "
                 f"of {self.batch_size}"
             )
-        self._seed, self._orders = seed, {}
+        self._seed = seed
+        self._orders = {}
         if self.split == "iid":
             self.shards = split_iid(len(labels), num_workers, seed)
         else:

@@ -54,8 +54,11 @@ class Quadratic:
         _check_scales(noise=noise, heterogeneity=heterogeneity)
         if condition < 1:
             raise ConfigError(f"condition must be at least 1, got {condition}")
-        self.num_parameters, self.num_workers, self.seed = num_parameters, num_workers, seed
-        self.noise, self.dtype = noise, dtype
+        self.num_parameters = num_parameters
+        self.num_workers = num_workers
+        self.seed = seed
+        self.noise = noise
+        self.dtype = dtype
         generator = torch_stream(seed, "optimum")
         shifts = torch.randn(
             num_workers, num_parameters, generator=generator, dtype=dtype, device="cpu"
@@ -131,7 +134,9 @@ class PureNoise:
     ) -> None:
         _check_sizes(num_parameters=num_parameters)
         _check_scales(sigma=sigma)
-        self.num_parameters, self.sigma, self.seed = num_parameters, sigma, seed
+        self.num_parameters = num_parameters
+        self.sigma = sigma
+        self.seed = seed
         self.dtype = dtype
 
     def build(self) -> Vector:
@@ -185,7 +190,10 @@ class TinyMLP:
         _check_sizes(batch_size=batch_size)
         _check_scales(noise=noise)
         self.sizes = (num_inputs, num_hidden, num_outputs)
-        self.batch_size, self.seed, self.noise, self.dtype = batch_size, seed, noise, dtype
+        self.batch_size = batch_size
+        self.seed = seed
+        self.noise = noise
+        self.dtype = dtype
         generator = torch_stream(seed, "teacher")
         self.inner = torch.randn(
             num_inputs, num_hidden, generator=generator, dtype=dtype, device="cpu"

@@ -68,7 +68,8 @@ class _Agent:
     """One transport, and the commands that are under way."""
 
     def __init__(self, line: Connection, transport: GrpcTransport) -> None:
-        self._line, self._transport = line, transport
+        self._line = line
+        self._transport = transport
         self._transfers: dict[int, Transfer] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._loop = asyncio.get_running_loop()
@@ -136,10 +137,13 @@ async def _serve(line: Connection, options: dict[str, Any]) -> None:
     current.set_name("agent")
     worker = options["worker"]
     transport = GrpcTransport(
-        worker, options["run_id"], listen=options["listen"], rate=options["rate"],
+        worker,
+        options["run_id"],
+        listen=options["listen"],
+        rate=options["rate"],
         credentials=Credentials.load(options["certs"], worker_name(worker)),
         limits=Limits(**options["limits"]),
-    )  # fmt: skip
+    )
     address = await transport.start()
     agent = _Agent(line, transport)
     say(line, os.getpid(), address)

@@ -60,7 +60,8 @@ class CuttableLink:
 
     def lead_to(self, target: str) -> None:
         """Take connections again, to a new address."""
-        self.target, self._accepts = target, True
+        self.target = target
+        self._accepts = True
 
     async def close(self) -> None:
         """End everything."""
@@ -110,8 +111,12 @@ class _LoopbackEndpoints:
     def __init__(
         self, num_workers: int, certs: Path | None, limits: Limits, rate: float | None
     ) -> None:
-        self.keepalive_s, self.slack_s = limits.keepalive, SLACK_S
-        self._num_workers, self._certs, self._limits, self._rate = num_workers, certs, limits, rate
+        self.keepalive_s = limits.keepalive
+        self.slack_s = SLACK_S
+        self._num_workers = num_workers
+        self._certs = certs
+        self._limits = limits
+        self._rate = rate
         self._transports: list[GrpcTransport] = []
         self._links: dict[tuple[int, int], CuttableLink] = {}  # from, to
         self._dead: list[asyncio.Task[None]] = []
@@ -130,9 +135,13 @@ class _LoopbackEndpoints:
         if self._certs is not None:
             credentials = Credentials.load(self._certs, worker_name(worker))
         return GrpcTransport(
-            worker, "conformance", listen="127.0.0.1:0", credentials=credentials,
-            limits=self._limits, rate=self._rate,
-        )  # fmt: skip
+            worker,
+            "conformance",
+            listen="127.0.0.1:0",
+            credentials=credentials,
+            limits=self._limits,
+            rate=self._rate,
+        )
 
     async def close(self) -> None:
         await asyncio.gather(*(transport.close(0.0) for transport in self._transports))

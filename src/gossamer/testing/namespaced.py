@@ -52,7 +52,8 @@ class RemoteTransfer:
     """A transfer of another process."""
 
     def __init__(self, end: RemoteEnd, number: int) -> None:
-        self._end, self._number = end, number
+        self._end = end
+        self._number = number
 
     async def delivered(self) -> None:
         await self._end.outcome("delivered", self._number)
@@ -152,8 +153,11 @@ class _NamespacedEndpoints:
     """Implements `Endpoints`."""
 
     def __init__(self, forge: _Forge, num_workers: int, hosts: Hosts, options: dict[str, Any]):
-        self.keepalive_s, self.slack_s = float(options["limits"]["keepalive"]), SLACK_S
-        self._forge, self._hosts, self._options = forge, hosts, options
+        self.keepalive_s = float(options["limits"]["keepalive"])
+        self.slack_s = SLACK_S
+        self._forge = forge
+        self._hosts = hosts
+        self._options = options
         self._cut: list[tuple[int, int]] = []
         self._ends = [self._start(worker) for worker in range(num_workers)]
         for worker in range(num_workers):
@@ -238,7 +242,10 @@ class NamespaceHarness:
     """Implements `Harness`; made by `namespaced`."""
 
     def __init__(self, forge: _Forge, hosts: Hosts, certs: Path, limits: Limits) -> None:
-        self._forge, self._hosts, self._certs, self._limits = forge, hosts, certs, limits
+        self._forge = forge
+        self._hosts = hosts
+        self._certs = certs
+        self._limits = limits
 
     def run(
         self,

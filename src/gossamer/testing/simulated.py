@@ -40,8 +40,10 @@ class _SimulatedEndpoints:
     """Implements `Endpoints`."""
 
     def __init__(self, loop: VirtualLoop, num_workers: int, network: Network) -> None:
-        self.keepalive_s, self.slack_s = network.keepalive, 0.0
-        self._loop, self._links = loop, _CutLinks(num_workers)
+        self.keepalive_s = network.keepalive
+        self.slack_s = 0.0
+        self._loop = loop
+        self._links = _CutLinks(num_workers)
         sim_network = SimNetwork(loop, network, num_workers, self._links, seed=0)
         self._post = SimMessages(loop, sim_network, num_workers)
         self._network = sim_network

@@ -115,7 +115,8 @@ def run_workers(
         raise ConfigError(f"at least one worker and round, got {num_workers=}, {num_rounds=}")
     results: dict[int, T] = {}
     method = _Scripted(inner_steps=1)
-    method._work, method._results = work, results
+    method._work = work
+    method._results = results
     settings = WorldSettings(
         method=method,
         num_workers=num_workers,

@@ -33,9 +33,14 @@ _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far
 _CREDIT = 4  # results in vain, after which a worker's steps are done alone
 # Settings in which the replicas of a pass may differ.
 _OF_A_RUN = {
-    "workers", "rounds", "learning_rate", "schedule", "warmup_steps", "schedule_steps",
+    "workers",
+    "rounds",
+    "learning_rate",
+    "schedule",
+    "warmup_steps",
+    "schedule_steps",
     "final_learning_rate",
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -127,7 +132,8 @@ class BatchedEngine(Engine):
     ) -> None:
         refuse_unbatched(training)
         super().__init__(task, training, seed=seed, total_steps=total_steps, real=True)
-        self._stack, self._joint = _Stack(self), joint
+        self._stack = _Stack(self)
+        self._joint = joint
         self._alike: dict[BatchedEngine, bool] = {}  # other runs' engines that were looked at
         self._begun: dict[int, _Work] = {}  # by worker
         self._credit: dict[int, int] = {}  # by worker: grows with each result that was of use
@@ -242,7 +248,8 @@ class BatchedEngine(Engine):
         with self.generators.preserved():
             results = (self._gradients_of if ordered[0].points else self._steps_of)(ordered)
         for work, result in zip(ordered, results, strict=True):
-            work.is_computed, work.result = True, result
+            work.is_computed = True
+            work.result = result
 
     # -------------------------------------------------------------------------------- the passes
 
@@ -370,8 +377,10 @@ class _Stack(nn.Module):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__()
-        self.model, self._task = engine.model, engine.task
-        self._layout, self._buffer_layout = engine.layout, engine.buffer_layout
+        self.model = engine.model
+        self._task = engine.task
+        self._layout = engine.layout
+        self._buffer_layout = engine.buffer_layout
 
     def forward(self, batch: Batch) -> Tensor:
         """The loss of one replica; the model's tensors are its own by then."""

@@ -90,7 +90,10 @@ class Engine:
         real: bool,
         trains: bool = True,
     ) -> None:
-        self.task, self.training, self.seed, self.total_steps = task, training, seed, total_steps
+        self.task = task
+        self.training = training
+        self.seed = seed
+        self.total_steps = total_steps
         self.real = real
         self.device = find_device(training.device) if real else torch.device("meta")
         self.generators = Generators(self.device)
@@ -171,9 +174,13 @@ class Engine:
 
     def _new_optimizer(self, parameters: Tensor) -> InnerOptimizer:
         return InnerOptimizer(
-            parameters, self._gradient, self.layout.num_decayed, self.training,
-            layout=self.layout, hidden=self._hidden,
-        )  # fmt: skip
+            parameters,
+            self._gradient,
+            self.layout.num_decayed,
+            self.training,
+            layout=self.layout,
+            hidden=self._hidden,
+        )
 
     def attach(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> None:
         """Point the module at a flat vector and give it these buffers.

@@ -40,7 +40,8 @@ class FusedOptimizer:
     """
 
     def __init__(self, update: Update, groups: list[dict[str, Any]], training: Training) -> None:
-        self._update, self._training = update, training
+        self._update = update
+        self._training = training
         self.param_groups = [
             {**group, "lr": training.learning_rate, "fused": True} for group in groups
         ]
@@ -53,9 +54,13 @@ class FusedOptimizer:
             pieces = group["params"]
             states = [self.state[piece] for piece in pieces]
             self._update(
-                pieces, [piece.grad for piece in pieces], states, self._training,
-                lr=group["lr"], weight_decay=group["weight_decay"],
-            )  # fmt: skip
+                pieces,
+                [piece.grad for piece in pieces],
+                states,
+                self._training,
+                lr=group["lr"],
+                weight_decay=group["weight_decay"],
+            )
 
 
 def update_by_adamw(
@@ -74,11 +79,21 @@ def update_by_adamw(
             state["exp_avg"] = torch.zeros_like(piece)
             state["exp_avg_sq"] = torch.zeros_like(piece)
     adamw(
-        pieces, gradients, [state["exp_avg"] for state in states],
-        [state["exp_avg_sq"] for state in states], [], [state["step"] for state in states],
-        fused=True, amsgrad=False, maximize=False, beta1=training.beta1, beta2=training.beta2,
-        eps=training.epsilon, lr=lr, weight_decay=weight_decay,
-    )  # fmt: skip
+        pieces,
+        gradients,
+        [state["exp_avg"] for state in states],
+        [state["exp_avg_sq"] for state in states],
+        [],
+        [state["step"] for state in states],
+        fused=True,
+        amsgrad=False,
+        maximize=False,
+        beta1=training.beta1,
+        beta2=training.beta2,
+        eps=training.epsilon,
+        lr=lr,
+        weight_decay=weight_decay,
+    )
 
 
 def update_by_sgd(
@@ -93,8 +108,16 @@ def update_by_sgd(
     """Do what `torch.optim.SGD(fused=True)` does in a step."""
     buffers = [state.get("momentum_buffer") for state in states] if training.momentum else []
     sgd(
-        pieces, gradients, buffers, fused=True, momentum=training.momentum, dampening=0.0,
-        nesterov=False, maximize=False, lr=lr, weight_decay=weight_decay,
-    )  # fmt: skip
+        pieces,
+        gradients,
+        buffers,
+        fused=True,
+        momentum=training.momentum,
+        dampening=0.0,
+        nesterov=False,
+        maximize=False,
+        lr=lr,
+        weight_decay=weight_decay,
+    )
     for state, buffer in zip(states, buffers, strict=False):
         state["momentum_buffer"] = buffer

@@ -80,9 +80,14 @@ class ParameterLayout:
                 if (parameter.ndim >= 2) is not decay:
                     continue
                 slot = Slot(
-                    name, tuple(parameter.shape), offset, parameter.dtype, decay,
-                    aliases=tuple(names[parameter][1:]), is_embedding=parameter in embeddings,
-                )  # fmt: skip
+                    name,
+                    tuple(parameter.shape),
+                    offset,
+                    parameter.dtype,
+                    decay,
+                    aliases=tuple(names[parameter][1:]),
+                    is_embedding=parameter in embeddings,
+                )
                 slots.append(slot)
                 offset = slot.end
         if offset == 0:

@@ -65,7 +65,9 @@ class InnerOptimizer:
         layout: ParameterLayout | None = None,
         hidden: Collection[str] = (),
     ) -> None:
-        self._parameters, self._gradient, self._training = parameters, gradient, training
+        self._parameters = parameters
+        self._gradient = gradient
+        self._training = training
         self._pieces: list[nn.Parameter] = []
         self._owners: list[Optimizer] = []  # of each piece
         self._numbers: dict[Optimizer, GroupNumbers] = {}

@@ -22,7 +22,8 @@ class Rendezvous(Generic[W]):
     """
 
     def __init__(self, num_threads: int, do_all: Callable[[Sequence[W]], None]) -> None:
-        self._num_left, self._do_all = num_threads, do_all
+        self._num_left = num_threads
+        self._do_all = do_all
         self._changed = Condition()
         self._brought: list[W] = []
         self._num_done = 0  # times that all of it was done
@@ -46,7 +47,8 @@ class Rendezvous(Generic[W]):
 
     def _do_if_all_are_here(self) -> None:
         if self._brought and len(self._brought) == self._num_left:
-            brought, self._brought = self._brought, []
+            brought = self._brought
+            self._brought = []
             try:
                 self._do_all(brought)
             finally:  # an error ends this thread; nobody waits for it

@@ -14,10 +14,24 @@ from gossamer.training.settings import Training
 
 # The settings that are obeyed here. One that is added later is refused until it is, too.
 _OBEYED = {
-    "workers", "rounds", "batch_size", "sequence_length", "optimizer", "learning_rate", "beta1",
-    "beta2", "epsilon", "momentum", "weight_decay", "clip_norm", "schedule", "warmup_steps",
-    "schedule_steps", "final_learning_rate", "device",
-}  # fmt: skip
+    "workers",
+    "rounds",
+    "batch_size",
+    "sequence_length",
+    "optimizer",
+    "learning_rate",
+    "beta1",
+    "beta2",
+    "epsilon",
+    "momentum",
+    "weight_decay",
+    "clip_norm",
+    "schedule",
+    "warmup_steps",
+    "schedule_steps",
+    "final_learning_rate",
+    "device",
+}
 
 
 def refuse_unbatched(training: Training) -> None:
@@ -51,7 +65,8 @@ class StackedMoments:
         parameters: Tensor,
         states: Sequence[Mapping[str, Tensor]],
     ) -> None:
-        self._training, self._num_decayed = training, layout.num_decayed
+        self._training = training
+        self._num_decayed = layout.num_decayed
         self._parameters = parameters
         bounds = [(0, layout.num_decayed), (layout.num_decayed, layout.numel)]
         self._slices = [slice(start, stop) for start, stop in bounds if start < stop]

@@ -31,8 +31,10 @@ def return_freed_memory() -> bool:
         return False
     mallopt = ctypes.CDLL(None).mallopt
     wanted = (
-        (_MMAP_THRESHOLD, _LARGE_BYTES), (_TRIM_THRESHOLD, _SPARE_BYTES), (_ARENA_MAX, _POOLS),
-    )  # fmt: skip
+        (_MMAP_THRESHOLD, _LARGE_BYTES),
+        (_TRIM_THRESHOLD, _SPARE_BYTES),
+        (_ARENA_MAX, _POOLS),
+    )
     return all(mallopt(option, value) == 1 for option, value in wanted)
 
 

@@ -17,8 +17,17 @@ from pydantic import BeforeValidator, PlainSerializer, SerializationInfo
 
 _NUMBER = re.compile(r"^\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*([A-Za-z/%]*)\s*$")
 
-_DURATIONS = {"": 1.0, "ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0,
-              "d": 86400.0, "w": 604800.0}  # fmt: skip
+_DURATIONS = {
+    "": 1.0,
+    "ns": 1e-9,
+    "us": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "min": 60.0,
+    "h": 3600.0,
+    "d": 86400.0,
+    "w": 604800.0,
+}
 _DECIMAL = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15}
 _BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
 _RATES = {f"{p}bit/s": f / 8 for p, f in _DECIMAL.items()}
@@ -26,8 +35,18 @@ _RATES |= {f"{p}bps": f / 8 for p, f in _DECIMAL.items()}
 _RATES |= {f"{p}B/s": f for p, f in (_DECIMAL | _BINARY).items()}
 _SIZES = {f"{p}B": f for p, f in (_DECIMAL | _BINARY).items()} | {"": 1.0}
 _DURATION_MAX_S = 1e12  # 30 thousand years: its nanoseconds can still be counted
-_COUNTS = {"": 1.0, "k": 1e3, "K": 1e3, "m": 1e6, "M": 1e6, "G": 1e9, "b": 1e9, "B": 1e9,
-           "t": 1e12, "T": 1e12}  # fmt: skip
+_COUNTS = {
+    "": 1.0,
+    "k": 1e3,
+    "K": 1e3,
+    "m": 1e6,
+    "M": 1e6,
+    "G": 1e9,
+    "b": 1e9,
+    "B": 1e9,
+    "t": 1e12,
+    "T": 1e12,
+}
 
 
 _needs_units: ContextVar[bool] = ContextVar("needs_units", default=False)

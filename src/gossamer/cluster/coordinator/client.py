@@ -116,7 +116,8 @@ class Client:
         gives_up_s: float | None = None,
     ) -> None:
         protected_address(address, credentials)
-        self.address, self._credentials = address, credentials
+        self.address = address
+        self._credentials = credentials
         self._gives_up_s = gives_up_s
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
@@ -210,9 +211,11 @@ class Client:
             await self._follows.wait()
             started, completed = position()
             request = WatchRequest(
-                **self._identity(), round_started=started, rounds_completed=completed,
+                **self._identity(),
+                round_started=started,
+                rounds_completed=completed,
                 revision=0 if self._view is None else self._view.revision,
-            )  # fmt: skip
+            )
             method: Any = self._channel.unary_stream(f"/{SERVICE}/Watch")
             stream: grpc.aio.UnaryStreamCall[bytes, bytes] = method(encode(request))
             self.calls["Watch"] += 1
@@ -256,9 +259,11 @@ class Client:
         """Send the coordinator the run that it has lost; return why it does not take it over."""
         assert self._joined is not None and self._view is not None
         request = RestoreRequest(
-            **self._identity(), view=self._view,
-            configuration=self._joined.configuration, fingerprint=self._joined.fingerprint,
-        )  # fmt: skip
+            **self._identity(),
+            view=self._view,
+            configuration=self._joined.configuration,
+            fingerprint=self._joined.fingerprint,
+        )
         try:
             await self._call("Restore", request, Accepted)
         except _Away as error:
@@ -475,14 +480,16 @@ class Client:
         if not self._other_run:
             what = "%s (%s); this process trains on without it if it can, and keeps asking"
             _log.warning(what, message, self.address)
-        self._other_run, self.connected = message, False
+        self._other_run = message
+        self.connected = False
         if self._away_since_s is None:
             self._away_since_s = asyncio.get_running_loop().time()
 
     def _back(self) -> None:
         if self._away_since_s is not None:
             _log.warning("connected with the coordinator at %s", self.address)
-        self.connected, self._other_run = True, ""
+        self.connected = True
+        self._other_run = ""
         self._away_since_s = None
 
 

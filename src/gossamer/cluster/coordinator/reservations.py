@@ -43,7 +43,9 @@ class Reservations:
     def __init__(
         self, plan: RunSpec, seats: Callable[[], Sequence[MemberRecord]], now: Callable[[], float]
     ) -> None:
-        self._plan, self._seats, self._now = plan, seats, now
+        self._plan = plan
+        self._seats = seats
+        self._now = now
         self._held: dict[int, Reservation] = {}
 
     async def reserve(self, request: ReserveRequest) -> Reserved:

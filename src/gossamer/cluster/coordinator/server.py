@@ -98,8 +98,10 @@ class Coordinator:
         clock: Clock | None = None,
         listener: Listener | None = None,
     ) -> None:
-        self.settings, self._credentials = settings, credentials
-        self._plan, self._clock = settings.plan(), clock or Clock()
+        self.settings = settings
+        self._credentials = credentials
+        self._plan = settings.plan()
+        self._clock = clock or Clock()
         self._host, _ = protected_address(settings.listen, credentials)
         self._listener = listener
         self._store = Store(settings.store)
@@ -115,7 +117,8 @@ class Coordinator:
         self._lives: set[int] = set()  # whose revisions were given by this process
         self._begin_revisions(self.membership.revision, known=self.membership.revision - 1)
         self._stored: tuple[int, int, bool] | None = None  # revision, newest round, history
-        self._view, self._note = b"", ""
+        self._view = b""
+        self._note = ""
         self._newest_events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=KEPT_EVENTS)
         self._reservations = Reservations(
             self._plan, lambda: self.membership.seats, self._clock.now
@@ -161,7 +164,8 @@ class Coordinator:
             known: the newest whose decisions are known here.
         """
         life = newest // REVISIONS_A_LIFE + 1
-        self._known, self.membership.revision = known, life * REVISIONS_A_LIFE
+        self._known = known
+        self.membership.revision = life * REVISIONS_A_LIFE
         self._lives.add(life)
 
     def _is_free_for(self, run_id: str | None) -> bool:
@@ -194,9 +198,15 @@ class Coordinator:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
         most = connections_of(self._plan.num_peers)
         server, address = new_server(
-            self._handlers(), self.settings.listen, self._credentials, self._plan.keepalive_s,
-            largest_bytes=MAX_MESSAGE_BYTES, connections=most, streams=64, calls=2 * most,
-        )  # fmt: skip
+            self._handlers(),
+            self.settings.listen,
+            self._credentials,
+            self._plan.keepalive_s,
+            largest_bytes=MAX_MESSAGE_BYTES,
+            connections=most,
+            streams=64,
+            calls=2 * most,
+        )
         self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
@@ -274,7 +284,8 @@ class Coordinator:
                 self._emit(kind, fields)
         note = note_of(membership)
         if not lazy or note != self._note:
-            self._view, self._note = encode(self._new_view()), note
+            self._view = encode(self._new_view())
+            self._note = note
             for watcher in self._watchers.values():
                 watcher.set()
         stopped = membership.is_stopping and not any(seat.alive for seat in membership.seats)
@@ -452,7 +463,8 @@ class Coordinator:
         """Replace the present run by one that was lost here, as it was at revision `known`."""
         if membership.run_id != self.membership.run_id:
             self._lives.clear()
-        former, self.membership = self.membership.revision, membership
+        former = self.membership.revision
+        self.membership = membership
         self._begin_revisions(max(former, known), known=known)
         while self._watchers:  # they attach again, to the run as it is now
             self._watchers.popitem()[1].set()

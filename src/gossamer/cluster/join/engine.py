@@ -66,8 +66,10 @@ class UserEngine:
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
     ) -> None:
-        self.site, self._predict = site, predict
-        self.optimizer, self._schedule = optimizer, schedule
+        self.site = site
+        self._predict = predict
+        self.optimizer = optimizer
+        self._schedule = schedule
         self.values = UserParameters(model, master_weights, site)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
@@ -142,7 +144,8 @@ class UserEngine:
         replica = self.replica
         if replica.steps_completed:
             replica.steps_completed = replica.samples_completed = 0
-            replica.learning_rate, replica.schedule = 0.0, dict(self._first_schedule)
+            replica.learning_rate = 0.0
+            replica.schedule = dict(self._first_schedule)
             if self._moments is not None:
                 self._moments.load_state_tensors({})
         return self.values.flat.unsqueeze(0), [replica]
@@ -269,7 +272,8 @@ class UserEngine:
             return False
         if self._num_steps == 0:
             raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
-        replica, self._has_stepped = self.replica, True
+        replica = self.replica
+        self._has_stepped = True
         replica.steps_completed += 1
         self._own_steps = replica.steps_completed
         num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
@@ -367,7 +371,8 @@ class UserEngine:
             self._first = self.values.sample_of_copies()
         self._left = self._num_steps = told["num_steps"]
         self._is_stopped = self._is_overwritten = False
-        self._loss_sum, self._num_samples = 0.0, 0
+        self._loss_sum = 0.0
+        self._num_samples = 0
 
     def _end_turn(self) -> None:
         """Return the changed state and the losses of the steps to the network's thread."""

@@ -86,7 +86,8 @@ class Handoff:
         with self._changed:
             if self.outcome is not None:
                 raise Stopped
-            self._asked, self._is_taken = asked, False
+            self._asked = asked
+            self._is_taken = False
             self._changed.notify_all()
         return asked._answer.result()
 
@@ -118,7 +119,8 @@ class Handoff:
     def answer(self, value: Any) -> None:
         """Answer the last request; an exception is raised in the thread that asked."""
         with self._changed:
-            asked, self._asked = self._asked, None
+            asked = self._asked
+            self._asked = None
             if asked is None:  # the run has ended meanwhile
                 return
             if isinstance(value, BaseException):

@@ -21,8 +21,14 @@ from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 
 SAVING_ERRORS = (
-    AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError, ValueError,
-)  # fmt: skip
+    AssertionError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
 """Errors of a model that cannot save itself, unlike those of a full disk."""
 
 _log = logging.getLogger(__name__)
@@ -67,17 +73,22 @@ class UserJob:
         """
         if not self.method.workers_agree:  # no checkpoint has the final average
             write_final(root, replica)
-        out, model, state = root / self.result, self.own.values.model, self.own.state_dict()
+        out = root / self.result
+        model = self.own.values.model
+        state = self.own.state_dict()
         with plain_parts(model):
             try:
                 save_model(out, model, state)
             except SAVING_ERRORS as error:
                 bare = nn.Module()
-                bare._modules, bare._parameters = model._modules, model._parameters
+                bare._modules = model._modules
+                bare._parameters = model._parameters
                 save_model(out, bare, state)
                 _log.warning(
                     "%s has the model's weights alone, because its own `save_pretrained` has "
                     "failed. The model in your program has the same weights: correct it, and save "
                     "it again. %s: %s",
-                    out, type(error).__name__, error,
-                )  # fmt: skip
+                    out,
+                    type(error).__name__,
+                    error,
+                )

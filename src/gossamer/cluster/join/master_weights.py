@@ -41,7 +41,9 @@ class OverwriteCheck:
 
     def before(self, weights: Tensor) -> None:
         """Take the weights after the last step of a round."""
-        self._before, self._agreed, self._first = weights, None, None
+        self._before = weights
+        self._agreed = None
+        self._first = None
 
     def agreed(self, weights: Tensor) -> None:
         """Take the weights that the next round begins with."""

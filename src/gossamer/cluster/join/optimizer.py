@@ -50,7 +50,9 @@ class UserOptimizer:
         model: nn.Module | None = None,
         site: Site = ALONE,
     ) -> None:
-        self.optimizers, self._model, self._site = optimizers, model, site
+        self.optimizers = optimizers
+        self._model = model
+        self._site = site
         self._numbers = [GroupNumbers(optimizer) for optimizer in optimizers]
         self._stays = False  # the state cannot be sent
 
@@ -120,10 +122,12 @@ class UserOptimizer:
         if self._stays:
             return {}
         kept = {name: value for _, name, value in self._values()}
-        return with_plain_values({
-            name: self._whole(value).cpu() if isinstance(value, Tensor) else value
-            for name, value in kept.items()
-        })  # fmt: skip
+        return with_plain_values(
+            {
+                name: self._whole(value).cpu() if isinstance(value, Tensor) else value
+                for name, value in kept.items()
+            }
+        )
 
     def _whole(self, value: Tensor) -> Tensor:
         share = self._site.read(value, self._site.share(value.numel()))
@@ -254,7 +258,8 @@ class UserMoments:
 
     def taken(self) -> dict[str, Tensor]:
         """Return the tensors to load, and forget them."""
-        given, self._given = self._given, None
+        given = self._given
+        self._given = None
         return given or {}
 
 
@@ -267,7 +272,9 @@ class StepCheck:
 
     def __init__(self) -> None:
         self._thread = get_ident()
-        self._num_calls, self._were_several, self._has_stepped = 0, False, False
+        self._num_calls = 0
+        self._were_several = False
+        self._has_stepped = False
         self._handle = register_optimizer_step_post_hook(self._hear)
 
     def _hear(self, *_: object) -> None:
@@ -281,7 +288,9 @@ class StepCheck:
             return False
         are_several = self._num_calls > 1
         is_wrong = are_several and self._were_several
-        self._num_calls, self._were_several, self._has_stepped = 0, are_several, False
+        self._num_calls = 0
+        self._were_several = are_several
+        self._has_stepped = False
         if is_wrong:
             self.end()
         return is_wrong
@@ -295,7 +304,8 @@ class UserSchedule:
     """Reads and loads the state of a user's learning-rate schedulers, and the values they set."""
 
     def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
-        self._schedulers, self._optimizer = schedulers, optimizer
+        self._schedulers = schedulers
+        self._optimizer = optimizer
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for own in self._optimizer.optimizers for group in own.param_groups]

@@ -41,7 +41,8 @@ class UserParameters:
 
     def __init__(self, model: nn.Module, master_weights: MasterWeights | None, site: Site) -> None:
         self.model = unwrapped(model, site)
-        self._master_weights, self._site = master_weights, site
+        self._master_weights = master_weights
+        self._site = site
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
         self._share = site.share(self.layout.numel)
@@ -204,10 +205,12 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
             "FullyShardedDataParallel hides the model's parameters in flat ones; use "
             "`torch.distributed.fsdp.fully_shard` (FSDP2), which keeps them"
         )
-    layout = ParameterLayout(tuple(
-        replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
-        for slot in ParameterLayout.of(model).slots
-    ))  # fmt: skip
+    layout = ParameterLayout(
+        tuple(
+            replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
+            for slot in ParameterLayout.of(model).slots
+        )
+    )
     mine = repr(layout.fingerprint())
     theirs = site.broadcast(lambda: {"layout": mine})["layout"]
     if site.sum([mine != theirs])[0]:

@@ -89,7 +89,8 @@ class GroupSite:
     sign_every_s: float | None = SIGN_EVERY_S
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        self._group, self._ranks = group, dist.get_process_group_ranks(group)
+        self._group = group
+        self._ranks = dist.get_process_group_ranks(group)
         self.size, self.speaks = len(self._ranks), dist.get_rank() == self._ranks[0]
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.

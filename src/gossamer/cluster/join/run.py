@@ -236,7 +236,9 @@ class Run:
     _status: Status  # of the run then
 
     def __init__(self, see: Callable[..., UserEngine], options: _Options, site: Site) -> None:
-        self._see, self._options, self._site = see, options, site
+        self._see = see
+        self._options = options
+        self._site = site
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
         self._result: Future[dict[str, Any]] | None = None
         self._begun = threading.Event()
@@ -274,10 +276,13 @@ class Run:
             if not self._own.wait():
                 self._raise_failure()
                 if self._site.speaks:
-                    self._options.events("warning", {
-                        "message": f"the run is over, and nothing is left to train: its last round "
-                        f"is in {str(self._options.folder)!r}; for a new run give another `folder=`"
-                    })  # fmt: skip
+                    self._options.events(
+                        "warning",
+                        {
+                            "message": f"the run is over, and nothing is left to train: its last round "
+                            f"is in {str(self._options.folder)!r}; for a new run give another `folder=`"
+                        },
+                    )
             self._options.events.pass_warnings_on()
         except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
             self._leave()
@@ -444,7 +449,8 @@ class Run:
         self._options.events.close()
         self._own.close()
         self._site.close()
-        self._is_inside, self._has_left = False, True
+        self._is_inside = False
+        self._has_left = True
         self._signals.close(self._own.outcome)
 
     def _stop(self, error: BaseException | None) -> None:
@@ -455,7 +461,8 @@ class Run:
 
     async def _take_part(self) -> dict[str, Any]:
         """Run this worker, in the network's thread."""
-        self._loop, self._main = asyncio.get_running_loop(), asyncio.current_task()
+        self._loop = asyncio.get_running_loop()
+        self._main = asyncio.current_task()
         self._begun.set()
         options = self._options
         place = self._reserved = self._reserved or await self._reserve()

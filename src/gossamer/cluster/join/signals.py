@@ -28,7 +28,8 @@ class SavingSignals:
     def __init__(self, *, is_wanted: bool) -> None:
         is_wanted = is_wanted and threading.current_thread() is threading.main_thread()
         self._taken = [n for n in _ENDING if is_wanted and signal.getsignal(n) == signal.SIG_DFL]
-        self._pid, self._heard = os.getpid(), 0
+        self._pid = os.getpid()
+        self._heard = 0
         self._worker: tuple[asyncio.AbstractEventLoop, Callable[[], bool]] | None = None
         for number in self._taken:
             signal.signal(number, self._handle)
@@ -50,7 +51,8 @@ class SavingSignals:
             signal.raise_signal(self._heard)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        worker, self._heard = self._worker, number
+        worker = self._worker
+        self._heard = number
         if worker is not None and os.getpid() == self._pid:  # forked processes inherit handlers
             with suppress(RuntimeError):  # its loop is closed
                 worker[0].call_soon_threadsafe(self._decide, number, worker[1])

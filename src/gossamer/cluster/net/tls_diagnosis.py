@@ -72,7 +72,8 @@ def _context(credentials: Credentials | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default reads the system's authorities
     context.set_alpn_protocols(["h2"])
     if credentials is None:  # to find out whether the other end speaks TLS at all
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         return context
     context = ssl.create_default_context(cadata=credentials.ca.decode())
     context.set_alpn_protocols(["h2"])

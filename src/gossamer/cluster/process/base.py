@@ -82,7 +82,9 @@ class Process(Participant):
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
-        self.job, self._link, self._events = job, link, events
+        self.job = job
+        self._link = link
+        self._events = events
         self._engine = job.build_engine()
         _, (self._replica,) = self._engine.new_replicas(1)
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
@@ -299,11 +301,17 @@ class Process(Participant):
         self.run_id = status.run_id
         self._take_peer_id(status)
         self._transport = GrpcTransport(
-            self.peer_id, status.run_id, listen=line.listen, credentials=line.credentials,
-            rate=line.rate, delay_s=line.delay_s, limits=self._limits(),
-            num_workers=self.job.training.workers, num_syncers=self.job.method.num_syncers,
+            self.peer_id,
+            status.run_id,
+            listen=line.listen,
+            credentials=line.credentials,
+            rate=line.rate,
+            delay_s=line.delay_s,
+            limits=self._limits(),
+            num_workers=self.job.training.workers,
+            num_syncers=self.job.method.num_syncers,
             copier=self._copier,
-        )  # fmt: skip
+        )
         self._peers = Peers(
             self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})
         )
@@ -312,7 +320,9 @@ class Process(Participant):
     def _settle_at(self, home: Home, name: str, *, stem: str) -> Path:
         """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
         own = home.below(name, run_id=self.run_id)
-        self.root, self._runs_home, self._tape = own.folder, home.folder, None
+        self.root = own.folder
+        self._runs_home = home.folder
+        self._tape = None
         self._copies = None if own.url is None else UrlCopy(own, stem=stem, warn=self._warn)
         return own.folder
 
@@ -363,7 +373,8 @@ class Process(Participant):
         if reply.view.run_id != self.run_id:  # the coordinator was replaced since `_open`
             await self._client.leave("stopped", "it joins again, as the run here has changed")
             raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
-        self.incarnation, self._report_every_s = reply.incarnation, reply.report_every_s
+        self.incarnation = reply.incarnation
+        self._report_every_s = reply.report_every_s
         self.apply(reply.view)
 
     async def _entry(self) -> Entry:
@@ -513,11 +524,14 @@ class Process(Participant):
         done, _ = await asyncio.wait([free], timeout=self.job.deadline_s)
         if not done:
             print_stacks()
-            self._events("warning", {
-                "message": "the step that was under way when the others gave this worker up has "
-                "not ended; it joins again when it has. If it hangs, stop this process and start "
-                "it again. The calls that its threads are in were printed to stderr",
-            })  # fmt: skip
+            self._events(
+                "warning",
+                {
+                    "message": "the step that was under way when the others gave this worker up has "
+                    "not ended; it joins again when it has. If it hangs, stop this process and start "
+                    "it again. The calls that its threads are in were printed to stderr",
+                },
+            )
             await free
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:

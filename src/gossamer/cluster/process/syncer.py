@@ -67,7 +67,8 @@ class SyncerProcess(Process):
                 f"{job.method.name} has {count} syncers (from 0), there is no syncer {index}"
             )
         super().__init__(job.on_host(), link, events)
-        self.index, self._home = index, Home(folder)
+        self.index = index
+        self._home = Home(folder)
         self.peer_id = job.training.workers + index
         self._told_s = -math.inf
 
@@ -174,8 +175,11 @@ class SyncerProcess(Process):
     def totals(self) -> dict[str, Any]:
         """Return the sums for the summary. Times are 0, as a syncer does not train."""
         return {
-            **self.progress.totals(), "time_s": 0.0, "train_time_s": 0.0, "blocked_time_s": 0.0,
-        }  # fmt: skip
+            **self.progress.totals(),
+            "time_s": 0.0,
+            "train_time_s": 0.0,
+            "blocked_time_s": 0.0,
+        }
 
     def _finish(self, state: MethodState) -> dict[str, Any]:
         """Write its figures to its folder, and return them."""

@@ -201,8 +201,11 @@ class ThreadTrainer:
         progress: ProcessProgress,
         step_time_s: float,
     ) -> None:
-        self._engine, self._replica, self._thread = engine, replica, thread
-        self._progress, self._step_time_s = progress, step_time_s
+        self._engine = engine
+        self._replica = replica
+        self._thread = thread
+        self._progress = progress
+        self._step_time_s = step_time_s
         self._sideline = Sideline(replica.parameters.device)
         self.stopping = False  # after the step that is under way
         self.idle = threading.Event()  # cleared while the thread works for it

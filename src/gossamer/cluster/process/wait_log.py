@@ -31,7 +31,8 @@ class WaitLog:
         """
         before = self._since_s if position is not None and position == self._position else {}
         self._since_s = {peer.worker: before.get(peer.worker, now_s) for peer in awaited}
-        self._position, lines = position, []
+        self._position = position
+        lines = []
         for peer in awaited:
             if peer.busy is not None:
                 why = f"is {peer.busy.described()}"

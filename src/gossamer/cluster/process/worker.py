@@ -71,10 +71,14 @@ class WorkerProcess(Process, Worker):
     ) -> None:
         Process.__init__(self, job, link, self._on_event)
         self._home = None if folder is None else Home.of(folder)
-        self._wanted, self._kept, self._digests = worker, 0, digests
-        self._listener, self._keeps_journal = events, journal
+        self._wanted = worker
+        self._kept = 0
+        self._digests = digests
+        self._listener = events
+        self._keeps_journal = journal
         self._journal: Journal | None = None
-        self._method, self._moments = job.method, job.moments
+        self._method = job.method
+        self._moments = job.moments
         self._told_equal_work = False
         self._equal_works = 0.0, 0.0  # records of it until each of the last two boundaries
         self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
@@ -455,7 +459,8 @@ class WorkerProcess(Process, Worker):
         """Wait for the checkpoint that is being written, if there is one. Raises its error."""
         if self._writing is not None:
             await asyncio.wait([self._writing])  # goes on if this is cancelled
-            done, self._writing = self._writing, None
+            done = self._writing
+            self._writing = None
             done.result()
 
     async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
@@ -487,7 +492,8 @@ class WorkerProcess(Process, Worker):
             )
             return
         self._saved_round = number
-        self._unsaved_since_s, self._write_s = math.inf, time.monotonic() - began_s
+        self._unsaved_since_s = math.inf
+        self._write_s = time.monotonic() - began_s
         if self._copies is not None:
             self._copies.push()
 

@@ -110,7 +110,9 @@ class Checkpoints:
         run_id: str | None = None,
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
-        self.root, self.run_id, self._warn = root, run_id, warn
+        self.root = root
+        self.run_id = run_id
+        self._warn = warn
         self.generation = 0  # of those that are saved from now on
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
         self._lock: FolderLock | None = None
@@ -252,7 +254,8 @@ class Checkpoints:
                 self._check_owner()  # writing takes long, and longer if the process was frozen
         except OSError as error:
             raise OSError(f"cannot write checkpoint {folder}: {error}") from None
-        self._documents[number], self._written[number] = document, checksums
+        self._documents[number] = document
+        self._written[number] = checksums
         kept = self.numbers()[-self.kept :]
         for old in complete(self.root, self.stem):
             if old not in kept:
@@ -285,7 +288,10 @@ class Checkpoints:
 class WorkerCheckpoints(Checkpoints):
     """The checkpoints of one worker, by completed rounds."""
 
-    stem, digits, file, kept = "round-", 6, "worker.safetensors", CHECKPOINTS_KEPT
+    stem = "round-"
+    digits = 6
+    file = "worker.safetensors"
+    kept = CHECKPOINTS_KEPT
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -354,7 +360,10 @@ class WorkerCheckpoints(Checkpoints):
 class SyncerCheckpoints(Checkpoints):
     """The states of one syncer after its newest merges, on disk."""
 
-    stem, digits, file, kept = "merge-", 9, "syncer.safetensors", 2
+    stem = "merge-"
+    digits = 9
+    file = "syncer.safetensors"
+    kept = 2
 
     def save(self, state: MethodState, parts: Mapping[str, Sequence[slice]] | None = None) -> int:
         """Write the state, and return its number. On disk when this returns.

@@ -31,7 +31,8 @@ class Journal:
 
     def __init__(self, root: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
         self.path = root / "metrics.jsonl"
-        self._about, self._warn = about, warn
+        self._about = about
+        self._warn = warn
         self._totals: RoundTotals | None = None
         self._has_failed = False
         self.earlier_loss: float | None = None

@@ -79,7 +79,9 @@ class UrlCopy:
 
     def __init__(self, home: Home, *, stem: str, warn: Callable[[str], None]) -> None:
         assert home.url is not None
-        self._folder, self._stem, self._warn = home.folder, stem, warn
+        self._folder = home.folder
+        self._stem = stem
+        self._warn = warn
         self._store = UrlStore(home.url)
         self.url = self._store.shown
         self._may_have_uploads = True  # unfinished ones, of a killed process or a failed copy

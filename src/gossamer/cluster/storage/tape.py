@@ -53,7 +53,8 @@ class Tape:
     """
 
     def __init__(self, path: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
-        self.path, self._warn = path, warn
+        self.path = path
+        self._warn = warn
         self._about = {"version": TAPE_VERSION, "time_s": time.time(), **about}
         self._file: int | None = None
         self._has_failed = False
@@ -71,7 +72,10 @@ class Tape:
     @contextmanager
     def part(self, about: dict[str, Any]) -> Iterator[None]:
         """Write down a run of the method, from its state to its end."""
-        self._numbers, self._views, self._lives, self._round = {}, {}, {}, 0
+        self._numbers = {}
+        self._views = {}
+        self._lives = {}
+        self._round = 0
         self._now_us = self._elapsed_us()
         self._open()
         self._tell({"process": self._about})
@@ -126,7 +130,8 @@ class Tape:
 
     def leave(self) -> None:
         """Write the pending lines."""
-        lines, self._lines = self._lines, []
+        lines = self._lines
+        self._lines = []
         if self._file is None or not lines:
             return
         data = ("\n".join(lines) + "\n").encode()

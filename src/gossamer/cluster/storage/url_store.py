@@ -26,7 +26,8 @@ class UrlStore:
     """
 
     def __init__(self, url: str) -> None:
-        self._url, self.shown = url, without_secrets(url)
+        self._url = url
+        self.shown = without_secrets(url)
         self._protocol = url.partition("://")[0].rpartition("::")[2]
         if self._protocol in _S3 and self.shown != url:
             raise ConfigError(

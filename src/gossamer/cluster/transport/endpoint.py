@@ -83,8 +83,10 @@ class GrpcTransport(Transport, Mail):
         if credentials is not None and credentials.name != self._name_of(worker):
             named = self._name_of(worker).replace("-", " ")
             raise ConfigError(f"{named} was given the certificate of {credentials.name}")
-        self.worker, self.run_id = worker, run_id
-        self._listen, self._credentials = listen, credentials
+        self.worker = worker
+        self.run_id = run_id
+        self._listen = listen
+        self._credentials = credentials
         protected_address(listen, credentials)
         self._limits = limits or Limits()
         self._copier = copier
@@ -93,7 +95,9 @@ class GrpcTransport(Transport, Mail):
         self.inbox = Inbox(worker, self._limits)
         self.mailbox = LetterInbox(worker, self._limits)
         self.letters = LetterOutbox(self._start_letter)
-        self._delay_s, self._up, self._down = delay_s, Line(rate), Line(rate)
+        self._delay_s = delay_s
+        self._up = Line(rate)
+        self._down = Line(rate)
         self._peers: dict[int, Route] = {}
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
@@ -113,10 +117,20 @@ class GrpcTransport(Transport, Mail):
         """Listen; returns the address, "host:port". Raises `ConfigError` where it is not free."""
         check(self._server is None, "a transport is started once")
         receiver = Receiver(
-            self.worker, self.run_id, self.process_id, self._limits, self.inbox, self.mailbox, self._down,
-            self._delay_s, self.counters, self._credentials is not None, self._name_of, self._peer,
+            self.worker,
+            self.run_id,
+            self.process_id,
+            self._limits,
+            self.inbox,
+            self.mailbox,
+            self._down,
+            self._delay_s,
+            self.counters,
+            self._credentials is not None,
+            self._name_of,
+            self._peer,
             self._copier,
-        )  # fmt: skip
+        )
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             MESSAGE: grpc.stream_stream_rpc_method_handler(receiver.message),
             WITHDRAW: grpc.unary_unary_rpc_method_handler(receiver.withdraw),
@@ -124,10 +138,16 @@ class GrpcTransport(Transport, Mail):
         limits = self._limits
         server, address = new_server(
             grpc.method_handlers_generic_handler(SERVICE, handlers),
-            self._listen, self._credentials, limits.keepalive, largest_bytes=FRAME_BYTES_MAX,
-            connections=limits.connections_max, streams=limits.streams_max + _STREAMS_SLACK,
-            calls=_RPCS_MAX, handshake_s=limits.header_timeout, carries_payload=True,
-        )  # fmt: skip
+            self._listen,
+            self._credentials,
+            limits.keepalive,
+            largest_bytes=FRAME_BYTES_MAX,
+            connections=limits.connections_max,
+            streams=limits.streams_max + _STREAMS_SLACK,
+            calls=_RPCS_MAX,
+            handshake_s=limits.header_timeout,
+            carries_payload=True,
+        )
         await server.start()
         self._server = server
         self._lookout = asyncio.get_running_loop().create_task(self._look_out())
@@ -231,10 +251,17 @@ class GrpcTransport(Transport, Mail):
         check(message.dst != self.worker, "a worker sends nothing to itself")
         payload = message.payload
         return Header(
-            run_id=self.run_id, sender=self.worker, receiver=message.dst, tag=message.tag,
-            dtype=payload.dtype, shape=tuple(payload.shape), traffic=message.traffic,
-            message_id=os.urandom(ID_BYTES), sender_process_id=self.process_id, note=message.note,
-        )  # fmt: skip
+            run_id=self.run_id,
+            sender=self.worker,
+            receiver=message.dst,
+            tag=message.tag,
+            dtype=payload.dtype,
+            shape=tuple(payload.shape),
+            traffic=message.traffic,
+            message_id=os.urandom(ID_BYTES),
+            sender_process_id=self.process_id,
+            note=message.note,
+        )
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return await self.inbox.recv(src, tag, timeout_s)

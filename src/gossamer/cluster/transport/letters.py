@@ -32,7 +32,8 @@ class LetterInbox(Letterbox):
 
     def __init__(self, worker: int, limits: Limits) -> None:
         super().__init__()
-        self._worker, self._limits = worker, limits
+        self._worker = worker
+        self._limits = limits
         self._coming: dict[bytes, IncomingMessage] = {}  # by the letter's id
         self._lives: dict[int, tuple[bytes, bytes]] = {}  # of each sender: its present and last one
         self._lost: set[int] = set()  # membership tests only
@@ -102,7 +103,9 @@ class LetterInbox(Letterbox):
         """Take a letter that has arrived. Raises `Refused` where it is not wanted any more."""
         if not entry.is_coming:
             raise refusal_of(entry)
-        payload, key, header = entry.payload, _key(entry), entry.header
+        payload = entry.payload
+        key = _key(entry)
+        header = entry.header
         check(payload is not None, "a letter that has arrived has a payload")
         assert payload is not None
         self._forget(entry)
@@ -111,7 +114,8 @@ class LetterInbox(Letterbox):
         )
         if not self.put(key, letter):
             raise self._late()
-        entry.state, entry.stop = "taken", None
+        entry.state = "taken"
+        entry.stop = None
         self.arrived_at_s = time.monotonic()
 
     def fail(self, entry: IncomingMessage, error: CommError) -> None:
@@ -119,7 +123,8 @@ class LetterInbox(Letterbox):
         if not entry.is_coming:
             return
         self._forget(entry)
-        entry.state, entry.error = "failed", error
+        entry.state = "failed"
+        entry.error = error
         if (stop := entry.stop) is not None:
             entry.stop = None
             stop()

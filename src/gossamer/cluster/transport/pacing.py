@@ -89,7 +89,8 @@ class Turn:
     """
 
     def __init__(self, lock: asyncio.Lock) -> None:
-        self._lock, self._state = lock, "wanted"
+        self._lock = lock
+        self._state = "wanted"
 
     async def take(self, period_s: float, meanwhile: Callable[[], Awaitable[None]]) -> None:
         """Wait for it, and call `meanwhile` after each period."""
@@ -131,7 +132,8 @@ class Watchdog:
         on_stall: Callable[[], object],
         is_excused: Callable[[float], bool] = lambda fed_at: False,
     ) -> None:
-        self._period_s, self._on_stall = period_s, on_stall
+        self._period_s = period_s
+        self._on_stall = on_stall
         self._is_excused = is_excused
         self._loop = asyncio.get_running_loop()
         self.tripped = False

@@ -334,5 +334,8 @@ class Receiver:
             self._warned.add((refused.reason, peer))
             _log.warning(
                 "worker %d refused a message of %s: %s (%s; said once)",
-                self.worker, peer, refused, kind,
-            )  # fmt: skip
+                self.worker,
+                peer,
+                refused,
+                kind,
+            )

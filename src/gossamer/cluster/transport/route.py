@@ -37,8 +37,10 @@ class Route:
     def __init__(
         self, worker: int, name: str, credentials: Credentials | None, limits: Limits
     ) -> None:
-        self.worker, self._name = worker, name
-        self._credentials, self._limits = credentials, limits
+        self.worker = worker
+        self._name = name
+        self._credentials = credentials
+        self._limits = limits
         self.address: str | None = None
         self.edition = 0
         self.process_id = NO_PROCESS_ID
@@ -59,9 +61,13 @@ class Route:
                 connect_s = CONNECT_KEEPALIVES * self._limits.keepalive
                 self._connects_until = asyncio.get_running_loop().time() + connect_s
             self._channels[control] = open_channel(
-                self.address, host_name(self._name, self.edition), self._credentials,
-                self._limits.keepalive, largest_bytes=FRAME_BYTES_MAX, carries_payload=not control,
-            )  # fmt: skip
+                self.address,
+                host_name(self._name, self.edition),
+                self._credentials,
+                self._limits.keepalive,
+                largest_bytes=FRAME_BYTES_MAX,
+                carries_payload=not control,
+            )
         return self._channels[control]
 
     def is_connected(self) -> bool:
@@ -105,7 +111,8 @@ class Route:
 
     def close(self) -> Coroutine[None, None, None]:
         """Use the connections no more from now on; the result ends them, and what is on them."""
-        channels, self._channels = list(self._channels.values()), {}
+        channels = list(self._channels.values())
+        self._channels = {}
         return _close(channels)
 
 

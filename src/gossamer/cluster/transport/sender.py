@@ -106,7 +106,9 @@ class Sending:
         *,
         after: Sequence[Sending] = (),
     ) -> None:
-        self.header, self._route, self._sender = header, route, sender
+        self.header = header
+        self._route = route
+        self._sender = sender
         self._after = tuple(after)
         self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
@@ -263,7 +265,8 @@ class Sending:
         header = replace(self.header, receiver_process_id=self._route.process_id, retry=self._begun)
         self._sender.counters.retries += self._begun
         self._go = asyncio.get_running_loop().create_future()
-        self._begun, self.is_written = True, False
+        self._begun = True
+        self.is_written = False
         method: aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
             f"/{SERVICE}/{MESSAGE}"
         )

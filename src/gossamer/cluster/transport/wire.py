@@ -45,15 +45,29 @@ _START = struct.Struct(">4sH")  # magic, version: the same in every version of t
 _FIXED = struct.Struct(f">BBBII{len(Tag._fields) - 1}qQ16s16s16s")  # the kind follows as text
 _CHECKSUM = struct.Struct(">I")
 _TRAILER_MAGIC = b"GEND"
-_CONTROL, _RETRY, _LETTER = 1, 2, 4
+_CONTROL = 1
+_RETRY = 2
+_LETTER = 4
 
 DTYPES: dict[int, torch.dtype] = {
-    1: torch.float32, 2: torch.float64, 3: torch.float16, 4: torch.bfloat16,
-    5: torch.uint8, 6: torch.int8, 7: torch.int16, 8: torch.int32, 9: torch.int64,
-    10: torch.bool, 11: torch.complex64, 12: torch.complex128,
-    13: torch.float8_e4m3fn, 14: torch.float8_e5m2,
-    15: torch.uint16, 16: torch.uint32, 17: torch.uint64,
-}  # fmt: skip
+    1: torch.float32,
+    2: torch.float64,
+    3: torch.float16,
+    4: torch.bfloat16,
+    5: torch.uint8,
+    6: torch.int8,
+    7: torch.int16,
+    8: torch.int32,
+    9: torch.int64,
+    10: torch.bool,
+    11: torch.complex64,
+    12: torch.complex128,
+    13: torch.float8_e4m3fn,
+    14: torch.float8_e5m2,
+    15: torch.uint16,
+    16: torch.uint32,
+    17: torch.uint64,
+}
 """Numbers that stand for dtypes on the wire; a number once given is never given again."""
 
 _CODES = {dtype: code for code, dtype in DTYPES.items()}

@@ -73,9 +73,11 @@ class Quorum:
                 "a quorum needs a minimum of 1 or more, due_steps of 0 or more and a safety factor "
                 f"from 0 to below 1; got {minimum}, {due_steps} and {safety}"
             )
-        self.requested_s, self.minimum = requested_s, minimum
+        self.requested_s = requested_s
+        self.minimum = minimum
         self._due_steps = due_steps
-        self._safety, self._estimate = safety, estimate
+        self._safety = safety
+        self._estimate = estimate
         self._missing = dict.fromkeys(sorted(expected))
         self._found_nobody = not self._missing
         self._reported: dict[int, None] = {}  # in the order of their coming

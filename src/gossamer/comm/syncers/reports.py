@@ -64,12 +64,15 @@ class Unmerged:
     """Warns once of a learner that trains, and of which nothing gets into a merge."""
 
     def __init__(self, ctx: LetterContext) -> None:
-        self._ctx, self._rounds, self._since_s = ctx, 0, ctx.now()
+        self._ctx = ctx
+        self._rounds = 0
+        self._since_s = ctx.now()
         self._was_merged = False
 
     def merged(self) -> None:
         """Note that an update has come that this learner had a part in."""
-        self._rounds, self._was_merged = 0, True
+        self._rounds = 0
+        self._was_merged = True
 
     def end_round(self, round_index: int) -> None:
         """Warn after some rounds and a deadline without a merge, or at the end without any."""
@@ -96,7 +99,8 @@ class MergeWatch:
     """
 
     def __init__(self, ctx: LetterContext, steps_per_round: int) -> None:
-        self._ctx, self._steps_per_round = ctx, steps_per_round
+        self._ctx = ctx
+        self._steps_per_round = steps_per_round
         self._steps = 0
         self._first = _Merge(0, ctx.now(), 0.0)
         self._last: dict[tuple[int, ...], _Merge] = {}
@@ -171,8 +175,11 @@ class Reports:
         meanwhile: Callable[[], Awaitable[None]],
         known: Mapping[str, Any],
     ) -> None:
-        self._ctx, self._minimum = ctx, minimum
-        self._in_step, self._due_steps, self._meanwhile = in_step, due_steps, meanwhile
+        self._ctx = ctx
+        self._minimum = minimum
+        self._in_step = in_step
+        self._due_steps = due_steps
+        self._meanwhile = meanwhile
         self._connected: tuple[int, ...] = tuple(known.get("connected", ()))
         self._steps: dict[int, int] = dict(known.get("steps", ()))  # by learner: as last reported
         self._step_s: dict[int, float] = dict(known.get("step_s", ()))
@@ -323,7 +330,9 @@ class Reports:
             answer: takes a learner's newest answer, if one has come.
             kind: of the letters that ask.
         """
-        ctx, began_s, answers = self._ctx, self._ctx.now(), dict[int, Letter]()
+        ctx = self._ctx
+        began_s = self._ctx.now()
+        answers = dict[int, Letter]()
         due_s = ctx.deadline if self._in_step else self._due_steps * self.estimate().step_s
         asked, to_ask = list[int](), list(learners)
         while True:

@@ -120,7 +120,8 @@ class ByFragment:
     """A syncer that has fragments of its own, and all learners."""
 
     def __init__(self, ctx: LetterContext, state: Merging) -> None:
-        self._ctx, self._state = ctx, state
+        self._ctx = ctx
+        self._state = state
 
     def merges(self, part: Fragment) -> bool:
         """Return whether this syncer merges the fragment now."""
@@ -208,7 +209,9 @@ class ByLearner(ByFragment):
         tell: Callable[[Fragment, int], Awaitable[None]],
     ) -> None:
         super().__init__(ctx, state)
-        self._fragments, self._take_step, self._tell = fragments, take_step, tell
+        self._fragments = fragments
+        self._take_step = take_step
+        self._tell = tell
         self._encoding = replace(ctx.encoding, codec=ctx.encoding.codec_across)
         self._coding = Coding(self._encoding.codec)
         self._marks: dict[int, int] = {}  # by fragment, where known: see `_mark`
@@ -348,7 +351,9 @@ class ByLearner(ByFragment):
 
     async def _follow(self, syncer: int, part: Fragment) -> None:
         """Take the outer step that another syncer has merged, or ask for the whole fragment."""
-        state, p, like = self._state, part.index, self._state.point[: part.numel]
+        state = self._state
+        p = part.index
+        like = self._state.point[: part.numel]
         numbers = 1 + state.merged_in.shape[1]
         merged = await newest_vector(
             self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
@@ -374,13 +379,20 @@ class ByLearner(ByFragment):
         step = round(self._ctx.now() * 1e9)  # the newest counts, also after a restart
         for syncer in syncers:
             self._ctx.post(
-                syncer, "behind", NOTHING, step=step, part=part.index,
-                note=(self._version(part),), traffic=CONTROL,
-            )  # fmt: skip
+                syncer,
+                "behind",
+                NOTHING,
+                step=step,
+                part=part.index,
+                note=(self._version(part),),
+                traffic=CONTROL,
+            )
 
     async def _compare(self, syncer: int, part: Fragment) -> None:
         """Send another syncer a fragment of which it has an older merge; ask for a newer one."""
-        state, p, mine = self._state, part.index, self._version(part)
+        state = self._state
+        p = part.index
+        mine = self._version(part)
         asked = newest(self._ctx, syncer, "behind", numbers=1, part=p)
         if asked is None or asked.note[0] == mine:
             return

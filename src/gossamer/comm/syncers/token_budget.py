@@ -30,8 +30,11 @@ class SharedRounds:
     def __init__(
         self, ctx: LetterContext, tokens: float, trained: int, told: list[int], inner_steps: int
     ) -> None:
-        self._ctx, self._tokens, self.trained = ctx, tokens, trained
-        self._told, self._inner_steps = told, inner_steps
+        self._ctx = ctx
+        self._tokens = tokens
+        self.trained = trained
+        self._told = told
+        self._inner_steps = inner_steps
         if not told[2:]:
             self._note_heard()
         self._place_schedule()
@@ -97,7 +100,8 @@ class Tally:
     """
 
     def __init__(self, ctx: LetterContext, trained: dict[str, int]) -> None:
-        self._ctx, self._trained = ctx, trained
+        self._ctx = ctx
+        self._trained = trained
         self._told = sum(trained.values()) if ctx.continues else 0
         self._at_least = 0
 

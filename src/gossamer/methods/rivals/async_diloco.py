@@ -168,7 +168,9 @@ class AsyncDiLoCo(Method):
         ctx, state = with_letters(ctx), state_of(AsyncWorkerState, state)
         (server,), replica = ctx.syncers, ctx.replica
         if state.owner not in (-1, ctx.worker):  # a donor's, whose progress is the donor's to send
-            state.asked, state.taken, state.samples = state.asked + 1, UNKNOWN, 0
+            state.asked = state.asked + 1
+            state.taken = UNKNOWN
+            state.samples = 0
             state.doublings = 0
             ctx.post(server, "hello", NOTHING, step=state.asked, traffic=CONTROL)
             await self._receive(ctx, state)
@@ -236,7 +238,9 @@ class AsyncDiLoCo(Method):
         )
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
-        ctx, state, seen = with_letters(ctx), state_of(AsyncServerState, state), 0
+        ctx = with_letters(ctx)
+        state = state_of(AsyncServerState, state)
+        seen = 0
         if state.sender >= 0:  # saved before it was answered
             await self._answer(ctx, state, state.sender, state.asked)
         while True:
@@ -265,7 +269,9 @@ class AsyncDiLoCo(Method):
         """
         if state.arrivals != LOST and version <= state.arrivals + 1:
             return True
-        worker, seen, until_s = letter.src, 0, ctx.now() + ctx.deadline
+        worker = letter.src
+        seen = 0
+        until_s = ctx.now() + ctx.deadline
         take = partial(newest_unencoded, ctx, worker, "received", numbers=1, like=state.point)
         # On a slow link the answer to an earlier request may have come since.
         if (received := await take()) is None:
@@ -291,7 +297,8 @@ class AsyncDiLoCo(Method):
         """
         worker, (taken, version, samples, step_ns) = letter.src, letter.note
         state.step_ns[worker] = step_ns
-        state.sender, state.asked = worker, letter.step
+        state.sender = worker
+        state.asked = letter.step
         if int(state.taken[worker]) == UNKNOWN:  # lost with the server's disk
             state.taken[worker] = max(0, taken)
         if taken != int(state.taken[worker]):  # it has not received the model with its last one

@@ -130,7 +130,10 @@ class DSGD(Method):
     def _neighbours(self, ctx: Context, round_: Round, mix: int) -> Neighbours:
         """(peer, W_ij) of one mix: a pure function of seed, mix and members."""
         graph = mixing_graph(
-            self.topology, self.weights,
-            seed=ctx.seed, round_index=mix, members=round_.members.workers,
-        )  # fmt: skip
+            self.topology,
+            self.weights,
+            seed=ctx.seed,
+            round_index=mix,
+            members=round_.members.workers,
+        )
         return graph.neighbours(ctx.worker)

@@ -113,8 +113,10 @@ class Stops(Timeline):
     def __init__(self, chaos: Chaos, num_workers: int, seed: int, worker: int) -> None:
         super().__init__()
         self._mean_s = 1 / chaos.rate(num_workers)
-        self._notice, self._shrink = to_ns(chaos.notice), max(1, to_ns(chaos.shrink))
-        self._grow, self._away = to_ns(chaos.grow), to_ns(chaos.chips_return)
+        self._notice = to_ns(chaos.notice)
+        self._shrink = max(1, to_ns(chaos.shrink))
+        self._grow = to_ns(chaos.grow)
+        self._away = to_ns(chaos.chips_return)
         self._key = (seed, "chaos", worker)
         self._missing: list[int] = []  # by stop: failures whose chips are away after it
         self._slices = chaos.slices or 1
@@ -141,7 +143,8 @@ class Stops(Timeline):
         return Window(self._due, self._due + self._shrink)
 
     def _pass(self, window: Window) -> None:
-        is_growth, self._now = self._next_grow() is not None, window.end_ns
+        is_growth = self._next_grow() is not None
+        self._now = window.end_ns
         if is_growth:
             heapq.heappop(self._returns)
             self._due += self._grow  # failures, and the notice of them, count training time

@@ -47,7 +47,10 @@ class _Drawn(Timeline):
         key: tuple[int, str, int] = (0, "", 0),
     ) -> None:
         super().__init__()
-        self._rate, self._mean_s, self._factor, self._key = rate, mean_s, factor, key
+        self._rate = rate
+        self._mean_s = mean_s
+        self._factor = factor
+        self._key = key
         self._scheduled = deque(sorted(scheduled))  # those not laid out yet
         self._num_drawn = 0
         self._drawn: Window | None = None  # the next one
@@ -91,7 +94,9 @@ class FaultPlan:
         self, faults: Faults, num_workers: int, seed: int, *, num_training: int | None = None
     ) -> None:
         _check_workers(faults, num_workers)
-        self.faults, self.num_workers, self.seed = faults, num_workers, seed
+        self.faults = faults
+        self.num_workers = num_workers
+        self.seed = seed
         self._num_training = num_training = num_workers if num_training is None else num_training
         self.outages = self._timelines(
             "outage", faults.outages, faults.outage_rate, faults.mean_outage

@@ -88,8 +88,21 @@ class Flow:
             self.error = kinds[str(snapshot["error"])](str(snapshot["message"]))
 
 
-_SAVED_INTS = ("started_ns", "updated_ns", "remaining", "rate", "stalled_ns", "due_ns",
-               "arrives_ns")  # fmt: skip
+_SAVED_INTS = (
+    "started_ns",
+    "updated_ns",
+    "remaining",
+    "rate",
+    "stalled_ns",
+    "due_ns",
+    "arrives_ns",
+)
 _SAVED_ERRORS: tuple[type[CommError], ...] = (
-    CommError, LinkFailed, PayloadCorrupt, PeerLost, TimedOut, CollectiveFailed, OutOfSync,
-)  # fmt: skip
+    CommError,
+    LinkFailed,
+    PayloadCorrupt,
+    PeerLost,
+    TimedOut,
+    CollectiveFailed,
+    OutOfSync,
+)

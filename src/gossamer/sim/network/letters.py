@@ -64,7 +64,8 @@ class SimLetters:
         num_peers: int,
         is_alive: Callable[[int], bool],
     ) -> None:
-        self._network, self._is_alive = network, is_alive
+        self._network = network
+        self._is_alive = is_alive
         self.boxes = [Letterbox() for _ in range(num_peers)]
         self._flying: dict[Flow, Posted] = {}
         self._leaving: dict[tuple[int, LetterKey], Flow] = {}  # by receiver: the newest
@@ -98,7 +99,9 @@ class SimLetters:
         posted = self._flying.pop(flow, None)
         if posted is None or posted.was_had:
             return
-        src, dst, letter = posted.src, flow.dst, posted.letter
+        src = posted.src
+        dst = flow.dst
+        letter = posted.letter
         if digest(letter.payload, letter.traffic) != posted.fingerprint:
             raise DataRace(
                 f"worker {src} wrote to a letter on its way to worker {dst} ({letter.tag.kind}); "
@@ -137,7 +140,8 @@ class SimLetters:
 
     def end_snapshot(self) -> tuple[list[dict[str, Any]], dict[str, Tensor]]:
         """Return the letters of the snapshot as JSON, and their payloads by position."""
-        noted, self._noted = self._noted or [], None
+        noted = self._noted or []
+        self._noted = None
         letters = [
             {
                 "flow": flow_to_json(posted.flow),

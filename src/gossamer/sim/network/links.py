@@ -94,9 +94,12 @@ class Network(Settings):
     """The simulated links: bandwidth, latency, and the probability of a failure."""
 
     bandwidth: Rate = Field(
-        default=12.5e6, validate_default=False, ge=_BANDWIDTH_MIN, le=_BANDWIDTH_MAX,
+        default=12.5e6,
+        validate_default=False,
+        ge=_BANDWIDTH_MIN,
+        le=_BANDWIDTH_MAX,
         description="rate of each worker's link, in each direction",
-    )  # fmt: skip
+    )
     upload: Rate | None = _rate_field("rate at which each worker sends; left out: `bandwidth`")
     download: Rate | None = _rate_field("rate at which each worker receives; left out: `bandwidth`")
     latency: Duration = Field(default=0.0, ge=0, description="one-way latency between two workers")
@@ -122,11 +125,12 @@ class Network(Settings):
         description="probability that the data of a transfer arrives damaged",
     )
     deadline: Duration | None = Field(
-        default=None, gt=0,
+        default=None,
+        gt=0,
         description="time after which an awaited message counts as lost, unless the transfers of "
         "its average still move; an average that all adopt waits for late workers; left "
         "out: computed from the network, the model and the step time",
-    )  # fmt: skip
+    )
     keepalive: Duration = Field(
         default=KEEPALIVE_S,
         gt=0,
@@ -195,7 +199,10 @@ class SimNetwork:
     ) -> None:
         settings.validate_for(num_workers)
         self.settings = settings
-        self._loop, self._num_workers, self._faults, self._seed = loop, num_workers, faults, seed
+        self._loop = loop
+        self._num_workers = num_workers
+        self._faults = faults
+        self._seed = seed
         self._keepalive_ns = max(1, to_ns(settings.keepalive))
         self._is_lossy = settings.failure_probability > 0 or settings.corruption_probability > 0
         self._capacity, self._pair_link = _capacities(settings, num_workers)
@@ -341,7 +348,8 @@ class SimNetwork:
 
     def _set_rate(self, flow: Flow, rate: int, now_ns: int) -> None:
         flow.remaining -= flow.rate * (now_ns - flow.updated_ns)
-        flow.updated_ns, flow.rate = now_ns, rate
+        flow.updated_ns = now_ns
+        flow.rate = rate
         if rate > 0:
             check(flow.remaining > 0, "a flow that is through was planned again")
             flow.stalled_ns = -1
@@ -373,7 +381,8 @@ class SimNetwork:
             return
         if self._cancel_timer is not None:
             self._cancel_timer()
-        self._timer_ns, self._cancel_timer = next_ns, None
+        self._timer_ns = next_ns
+        self._cancel_timer = None
         if next_ns is not None:
             self._cancel_timer = self._loop.call_at_ns(next_ns, self._tick).cancel
 
@@ -411,7 +420,9 @@ class SimNetwork:
         self._leave(flow)
         now_ns = self._loop.time_ns()
         flow.error = self._draw_error(flow) if error is None and self._is_lossy else error
-        flow.remaining, flow.rate, flow.updated_ns = 0, 0, now_ns
+        flow.remaining = 0
+        flow.rate = 0
+        flow.updated_ns = now_ns
         flow.state = FlowState.ARRIVING
         flow.arrives_ns = now_ns + self.latency_ns(flow.src, flow.dst)
         self._push_arrival(flow)
@@ -426,7 +437,9 @@ class SimNetwork:
     def _draw_error(self, flow: Flow) -> CommError | None:
         if (flow.src, flow.dst) in self._beside:
             return None
-        settings, tag, seed = self.settings, flow.tag, self._seed
+        settings = self.settings
+        tag = flow.tag
+        seed = self._seed
         unit = settings.failure_unit
         if flow.traffic.may_fail or unit == "worker":
             for key in _failure_keys(unit, flow):

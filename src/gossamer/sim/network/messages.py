@@ -99,7 +99,8 @@ class SimMessages:
     """
 
     def __init__(self, loop: VirtualLoop, network: SimNetwork, num_peers: int) -> None:
-        self.loop, self.network = loop, network
+        self.loop = loop
+        self.network = network
         self.boxes = [Mailbox[SimMessage](peer_id) for peer_id in range(num_peers)]
         self._flying: dict[Flow, SimMessage] = {}
         self._alive = [True] * num_peers  # there is a process
@@ -129,9 +130,12 @@ class SimMessages:
         dst, tag = sent.dst, sent.tag
         flow = Flow(src, dst, num_bytes, tag, self._arrive, sent.traffic)
         message = SimMessage(
-            (src, tag), payload=sent.payload, post=self, flow=flow,
+            (src, tag),
+            payload=sent.payload,
+            post=self,
+            flow=flow,
             digest=self._digest_of(sent.payload, sent.traffic),
-        )  # fmt: skip
+        )
         self._flying[flow] = message
         if self.boxes[src].is_lost(dst):
             self._break_off(message, PeerLost(f"worker {dst} is gone"))
@@ -147,7 +151,9 @@ class SimMessages:
         """Return `digest`, computed once for a payload that goes or comes to many in one event."""
         if not traffic.is_checked or payload.is_meta:
             return 0
-        event, version, known = self.loop.num_events, payload._version, self._digested
+        event = self.loop.num_events
+        version = payload._version
+        known = self._digested
         if known is None or known[1]() is not payload or (known[0], known[2]) != (event, version):
             self._digest = checksum(payload)
             self._digested = event, weakref.ref(payload), version

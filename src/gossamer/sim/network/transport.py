@@ -48,8 +48,12 @@ class SimEndpoint(Transport, Mail):
         note: Note = _no_note,
         thaw: Callable[[int], Awaitable[None]] = _no_thaw,
     ) -> None:
-        self._post, self._letters, self._place = post, letters, peer_id
-        self.weight, self._note, self._thaw = weigh, note, thaw
+        self._post = post
+        self._letters = letters
+        self._place = peer_id
+        self.weight = weigh
+        self._note = note
+        self._thaw = thaw
         self._round_index = 0
 
     @property

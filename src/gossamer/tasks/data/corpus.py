@@ -116,7 +116,8 @@ class TextFiles(Corpus):
     """
 
     def __init__(self, paths: Sequence[Path], column: str) -> None:
-        self.paths, self._column = list(paths), column
+        self.paths = list(paths)
+        self._column = column
 
     @property
     def has_columns(self) -> bool:
@@ -226,7 +227,8 @@ class HubTexts(Corpus):
                 f"{error}"
             ) from None
         check_column(column, self._rows.column_names, name)
-        self._rows, self._column = self._rows.select_columns([column]), column
+        self._rows = self._rows.select_columns([column])
+        self._column = column
 
     def identity(self) -> str:
         """The library's own fingerprint of these rows."""

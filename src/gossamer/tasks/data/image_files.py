@@ -28,8 +28,13 @@ from torch import Tensor
 from gossamer.errors import ConfigError
 
 UNSIGNED_BYTES = 8
-_TYPES = {9: "signed bytes", 11: "16-bit integers", 12: "32-bit integers",
-          13: "32-bit floats", 14: "64-bit floats"}  # fmt: skip
+_TYPES = {
+    9: "signed bytes",
+    11: "16-bit integers",
+    12: "32-bit integers",
+    13: "32-bit floats",
+    14: "64-bit floats",
+}
 _DIMENSIONS_MAX = 4
 _VALUES_MAX = 2**34  # more than any data set of this kind: a damaged header
 

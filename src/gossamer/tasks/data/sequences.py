@@ -284,11 +284,15 @@ class Shard:
     def __init__(
         self, text: Ids | Spliced, start: int, sequence_length: int, key: tuple[int, int]
     ) -> None:
-        self.text, self.start, self.stop = text, start, start + len(text)
-        self.sequence_length, self.key = sequence_length, key
+        self.text = text
+        self.start = start
+        self.stop = start + len(text)
+        self.sequence_length = sequence_length
+        self.key = key
         # One window fewer than would fit, where there is more than one, leaves room for the shift.
         self.num_windows = max(1, (len(text) - sequence_length) // sequence_length)
-        self._epoch, self._starts = -1, np.empty(0, dtype=np.int64)
+        self._epoch = -1
+        self._starts = np.empty(0, dtype=np.int64)
 
     def epoch_starts(self, epoch: int) -> NDArray[np.int64]:
         """First id (in the shard) of each window of an epoch, in the order of reading."""

@@ -85,7 +85,9 @@ class OwnLlama(Decoder):
             raise ConfigError(
                 f"the model has {shape.vocab_size} ids, and the tokenizer {tokenizer.size}"
             )
-        self.shape, self.tokenizer, self.max_length = shape, tokenizer, shape.max_length
+        self.shape = shape
+        self.tokenizer = tokenizer
+        self.max_length = shape.max_length
 
     def build(self) -> nn.Module:
         """A new model on the current default device."""
@@ -155,7 +157,8 @@ class Pretrained(Decoder):
     """
 
     def __init__(self, source: Path, tokenizer: Tokenizer) -> None:
-        self.source, self.tokenizer = source, tokenizer
+        self.source = source
+        self.tokenizer = tokenizer
         self._library = library("transformers")
         self._config = self._read_config()
         size = self._config.get_text_config().vocab_size

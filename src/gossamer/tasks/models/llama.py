@@ -140,7 +140,8 @@ class Attention(nn.Module):
 
     def __init__(self, shape: LlamaShape) -> None:
         super().__init__()
-        self.num_heads, self.num_kv_heads = shape.num_heads, shape.num_kv_heads
+        self.num_heads = shape.num_heads
+        self.num_kv_heads = shape.num_kv_heads
         self.head_dim = shape.head_dim
         kv_dim = self.num_kv_heads * self.head_dim
         self.query = nn.Linear(shape.dim, shape.dim, bias=False)
