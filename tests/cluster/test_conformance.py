@@ -1,4 +1,4 @@
-"""Every transport keeps the rules of `gossamer.runtime.transport` and of `gossamer.comm.syncers.letters`."""
+"""Every transport keeps the rules of `runtime.transport` and of `comm.syncers.letters`."""
 
 from __future__ import annotations
 

@@ -9,10 +9,11 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
+from gossamer.cluster.checkpoint import WorkerCheckpoints
+from gossamer.training.problems import TinyMLP
 from surface import surface
 
 import gossamer as gm
-from gossamer.cluster.checkpoint import WorkerCheckpoints
 from gossamer.cluster.job import Job
 from gossamer.comm.coding import Coding, start_of
 from gossamer.comm.collectives import all_reduce_until_complete, average_survivors
@@ -23,7 +24,6 @@ from gossamer.comm.state import shared_tensors
 from gossamer.errors import CheckpointError
 from gossamer.methods.base import Method, Sends
 from gossamer.methods.diloco import DiLoCoState
-from gossamer.training.problems import TinyMLP
 from gossamer.training.replica import Replica
 
 STORED = Path(__file__).parent / "stored"

@@ -1,6 +1,6 @@
 """The messages to one worker, come or waited for: the receiving half of the transport's rules.
 
-Both worlds use it (see `gossamer.runtime.transport` for the rules). A message is a `Incoming` from the
+Both runtimes use it (see `runtime.transport` for the rules). A message is an `Incoming` from the
 moment that it is announced. Its transport fills it and says how that ended; the method takes it.
 """
 

@@ -78,8 +78,8 @@ class Worker(Participant):
         before = self._cut_off
         self._cut_off = tuple(peer for peer in unreached if peer in there)
         return [
-            f"worker {self.peer_id} cannot reach worker {peer}: the run goes on around that link, or "
-            f"without one of the two"
+            f"worker {self.peer_id} cannot reach worker {peer}: the run goes on around that link, "
+            f"or without one of the two"
             for peer in self._cut_off
             if peer not in before
         ]

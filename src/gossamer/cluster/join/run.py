@@ -276,13 +276,11 @@ class Run:
             if not self._own.wait():
                 self._raise_failure()
                 if self._site.speaks:
-                    self._options.events(
-                        "warning",
-                        {
-                            "message": f"the run is over, and nothing is left to train: its last round "
-                            f"is in {str(self._options.folder)!r}; for a new run give another `folder=`"
-                        },
+                    message = (
+                        f"the run is over, and nothing is left to train: its last round is in "
+                        f"{str(self._options.folder)!r}; for a new run give another `folder=`"
                     )
+                    self._options.events("warning", {"message": message})
             self._options.events.pass_warnings_on()
         except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
             self._leave()

@@ -524,13 +524,10 @@ class Process(Participant):
         done, _ = await asyncio.wait([free], timeout=self.job.deadline_s)
         if not done:
             print_stacks()
-            self._events(
-                "warning",
-                {
-                    "message": "the step that was under way when the others gave this worker up has "
-                    "not ended; it joins again when it has. If it hangs, stop this process and start "
-                    "it again. The calls that its threads are in were printed to stderr",
-                },
+            self._warn(
+                "the step that was under way when the others gave this worker up has not ended; "
+                "it joins again when it has. If it hangs, stop this process and start it again. "
+                "The calls that its threads are in were printed to stderr"
             )
             await free
 

@@ -1,6 +1,6 @@
 """Letters over gRPC: the mailbox of one process, and what it has on its way to others.
 
-See `gossamer.comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a
+See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a
 note; checks, chunks and checksum are the same. A stream that breaks takes what had come of its
 letter with it, and the sender begins anew for as long as it would try a message.
 """

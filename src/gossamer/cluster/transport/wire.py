@@ -120,7 +120,7 @@ class Header:
         sender_life, receiver_life: 16 random bytes for each start of a worker's process; the
             receiver's is `NO_PROCESS_ID` until it has said it.
         retry: the transport tries again because the connection broke.
-        note: of a letter (`gossamer.comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
+        note: of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
     """
 
     run_id: str
