@@ -11,8 +11,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
-from gossamer import Training
-from gossamer.tasks.settings import TaskSettings
+from gossamer import TaskSettings, Training
 
 Batch = tuple[Tensor, Tensor]
 

@@ -11,6 +11,7 @@ import fnmatch
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib import resources
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
@@ -175,7 +176,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
 
 def shipped_recipes() -> dict[str, Path]:
     """Return the files of the recipes that are part of the package, by name."""
-    folder = Path(__file__).parent / "data"
+    folder = Path(str(resources.files("gossamer"))) / "data"
     return {path.stem: path for path in sorted(folder.glob("*.toml"))}
 
 

@@ -59,7 +59,7 @@ def _packages(extra: str) -> list[str]:
     try:
         lines = requires("gossamer") or []
     except PackageNotFoundError:  # run from the sources of a clone
-        return [f"{Path(__file__).parents[2]}[{extra}]"]
+        return [f"{Path(__file__).parents[3]}[{extra}]"]
     found = []
     for line in lines:
         requirement, _, marker = line.partition(";")
