@@ -1,0 +1,49 @@
+"""The names of the files and folders in a run's folder.
+
+RUN/summary.json                    the figures of the finished run
+RUN/checkpoints/round-NNNNNN/       a checkpoint of a simulated run
+RUN/worker-NNN/round-NNNNNN/        a checkpoint of a worker in a cluster
+RUN/worker-NNN/final.safetensors    the worker's model after the last round
+RUN/worker-NNN/summary.json         the figures of the finished worker
+RUN/syncer-NNN/                     a syncer's checkpoints and summary
+
+Stored runs have these names, so a change needs a migration.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+SUMMARY = "summary.json"
+FINAL = "final.safetensors"
+
+WORKER_PREFIX = "worker-"
+SYNCER_PREFIX = "syncer-"
+ROUND_PREFIX = "round-"
+WORKER_GLOB = f"{WORKER_PREFIX}*"
+SYNCER_GLOB = f"{SYNCER_PREFIX}*"
+
+
+def worker_name(worker: int) -> str:
+    """Return the name of a worker's folder."""
+    return f"{WORKER_PREFIX}{worker:03d}"
+
+
+def worker_folder(run: Path, worker: int) -> Path:
+    """Return the folder of a worker's files."""
+    return run / worker_name(worker)
+
+
+def syncer_folder(run: Path, index: int) -> Path:
+    """Return the folder of a syncer's files; `index` starts at 0."""
+    return run / f"{SYNCER_PREFIX}{index:03d}"
+
+
+def round_name(round_index: int) -> str:
+    """Return the name of the folder of a round's checkpoint."""
+    return f"{ROUND_PREFIX}{round_index:06d}"
+
+
+def round_of(checkpoint: Path) -> int:
+    """Return the round in the name of a checkpoint's folder."""
+    return int(checkpoint.name.removeprefix(ROUND_PREFIX))
