@@ -24,7 +24,6 @@ from gossamer.cluster.export import (
     write_averaged,
 )
 from gossamer.cluster.storage.folder_settings import settings_in
-from gossamer.cluster.storage.results import FINAL
 from gossamer.cluster.storage.selection import (
     Selection,
     read_label,
@@ -38,6 +37,7 @@ from gossamer.report.run_folder import RunFolder
 from gossamer.sim.checkpoint import VERSIONS
 from gossamer.training.engine import Engine
 from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
+from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
@@ -87,7 +87,7 @@ def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
 
 def _refuse_runs_in(folder: Path) -> None:
     """Raise `ConfigError` for a folder of several runs, or of none."""
-    inside = sorted({path.parent for path in folder.glob("*/worker-*") if path.is_dir()})
+    inside = sorted({path.parent for path in folder.glob(f"*/{WORKER_GLOB}") if path.is_dir()})
     if inside and not RunFolder(folder).has_begun:
         raise ConfigError(
             f"{str(folder)!r} is not a run; give one of the runs in it: "
@@ -267,8 +267,8 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
     """Return the workers of a simulator's checkpoint that take part, and are furthest on."""
     places = document.get("places", document.get("workers", {}))  # the latter: of schema 1
     files = {
-        int(file.stem.removeprefix("worker-")): file
-        for file in sorted(checkpoint.glob("worker-*.safetensors"))
+        int(file.stem.removeprefix(WORKER_PREFIX)): file
+        for file in sorted(checkpoint.glob(f"{WORKER_GLOB}.safetensors"))
     }
     done = {
         worker: saved["state"]["rounds_completed"]

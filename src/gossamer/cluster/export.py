@@ -21,6 +21,8 @@ from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
 from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
+from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
+from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
 from gossamer.utils.stored_tensors import StoredTensors
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
@@ -35,16 +37,6 @@ class SavesPretrained(Protocol):
     @property
     def save_pretrained(self) -> Callable[..., object]:
         """Return the method that writes weights and configuration to a folder."""
-
-
-def worker_folder(run: Path, worker: int) -> Path:
-    """Return the folder of a worker's files."""
-    return run / f"worker-{worker:03d}"
-
-
-def syncer_folder(run: Path, index: int) -> Path:
-    """Return the folder of a syncer's files; `index` starts at 0."""
-    return run / f"syncer-{index:03d}"
 
 
 def read_vectors(path: Path) -> Vectors:

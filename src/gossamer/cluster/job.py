@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from gossamer.cluster.storage.results import FINAL, write_final
+from gossamer.cluster.storage.results import write_final
 from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import free_bytes, plan_memory
@@ -20,6 +20,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
+from gossamer.utils.run_files import FINAL
 
 DEADLINE_S = 120.0  # unless the recipe's network.deadline says otherwise
 

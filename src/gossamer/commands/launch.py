@@ -21,6 +21,7 @@ from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
@@ -309,7 +310,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
             lambda places, view: RecipeSession(plan, places, view),
         )
     except ConfigError:
-        if plan.run_id is None and not any(folder.path.glob("worker-*")):
+        if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):
             for file in folder.path.glob(f"{STORE}*"):
                 file.unlink()  # or the same --out would be refused the next time
             folder.discard()

@@ -11,6 +11,7 @@ import typer
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.utils.run_files import FINAL, round_name, worker_folder
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -211,12 +212,11 @@ def _told(run: Path, outcome: ReplayedWorker, *, is_same: bool) -> dict[str, Any
 
 def _digest_in(run: Path, outcome: ReplayedWorker) -> str | None:
     """Return the digest of what the run has left of a worker after these rounds."""
-    from gossamer.cluster.export import read_vectors, worker_folder
-    from gossamer.cluster.storage.results import FINAL
+    from gossamer.cluster.export import read_vectors
     from gossamer.measure.replicas import sha256_of
 
     folder = worker_folder(run, outcome.worker)
-    saved = folder / f"round-{outcome.completed:06d}" / "worker.safetensors"
+    saved = folder / round_name(outcome.completed) / "worker.safetensors"
     path = folder / FINAL if outcome.has_finished else saved
     return sha256_of(read_vectors(path)[0][None]) if path.is_file() else None
 

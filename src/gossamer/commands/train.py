@@ -17,6 +17,7 @@ from gossamer.commands.options import (
     print_json,
 )
 from gossamer.errors import ConfigError
+from gossamer.utils.run_files import round_of
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ def train(
         check_simulated(folder.recipe(), gossamer_command("launch", "--resume", resume))
         asked = resumed_recipe(folder, recipe, changes or [])
         if (newest := folder.latest_checkpoint()) is not None:
-            check_end(asked, int(newest.name.removeprefix("round-")))
+            check_end(asked, round_of(newest))
         if folder.has_other_code(asked):
             print_note(
                 "your own code has changed since the run began; it continues with the new code"

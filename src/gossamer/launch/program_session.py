@@ -12,7 +12,6 @@ from typing import Any
 from pydantic import Field
 
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.export import worker_folder
 from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
@@ -34,6 +33,7 @@ from gossamer.report.run_folder import (
 from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
+from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, worker_folder
 
 PATIENCE_S = 10.0  # for programs that have done the last round, before it is said who is waited for
 
@@ -106,7 +106,7 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
 
 def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) -> ProgramPlan:
     """Return the plan to resume the run in a folder. Raises `ConfigError`; see `new_run`."""
-    if (folder / "summary.json").is_file():
+    if (folder / SUMMARY).is_file():
         raise ConfigError(f"the run in {str(folder)!r} has finished; nothing is left to do")
     for name in ("method", "rounds"):
         if name in given:
@@ -156,7 +156,7 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
             lambda places, view: ProgramSession(plan, places, view),
         )
     except ConfigError:
-        if not any(complete(worker) for worker in folder.glob("worker-*")):
+        if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
             _discard(folder)  # or the same --out would be refused the next time
         raise
     finally:
@@ -165,11 +165,11 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
 
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
-    written = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", "worker-*/log.txt")
-    for pattern in (*written, LOCK, f"worker-*/{LOCK}"):
+    written = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
+    for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
-    for path in (*folder.glob("worker-*"), folder / "certs", folder):
+    for path in (*folder.glob(WORKER_GLOB), folder / "certs", folder):
         if path.is_dir() and not any(path.iterdir()):
             path.rmdir()
 
@@ -298,7 +298,7 @@ class ProgramSession(Session):
             "failure": status.failure or None,
             "status": status.model_dump(mode="json"),
         }
-        write_atomically(self._plan.folder / "summary.json", to_json(summary, indent=2) + "\n")
+        write_atomically(self._plan.folder / SUMMARY, to_json(summary, indent=2) + "\n")
         return summary
 
 

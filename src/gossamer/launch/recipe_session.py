@@ -11,9 +11,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from gossamer.cluster.export import Vectors, read_vectors, syncer_folder, worker_folder
+from gossamer.cluster.export import Vectors, read_vectors
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.results import FINAL
 from gossamer.cluster.storage.selection import select_models
 from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.deployment import coordinator_of
@@ -32,6 +31,15 @@ from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.utils.files import SCHEMA_VERSION
+from gossamer.utils.run_files import (
+    FINAL,
+    SUMMARY,
+    SYNCER_GLOB,
+    WORKER_GLOB,
+    round_name,
+    syncer_folder,
+    worker_folder,
+)
 from gossamer.utils.units import format_bytes
 
 R = TypeVar("R")
@@ -264,7 +272,7 @@ class Measurer:
         """Evaluate checkpoints. Raises `CheckpointError` where one is missing."""
 
         def work() -> dict[str, Any]:
-            name = f"round-{rounds:06d}/worker.safetensors"
+            name = f"{round_name(rounds)}/worker.safetensors"
             return self._evaluate(
                 [read_vectors(worker_folder(self._folder, w) / name) for w in workers]
             )
@@ -319,9 +327,9 @@ def first_round(
     )
 
     check_store_version(folder / STORE)  # `clear` removes it
-    for own in (*folder.glob("worker-*"), *folder.glob("syncer-*")):
+    for own in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB)):
         check_folder_version(own)
-    places = range(workers if syncers else max(workers, len(list(folder.glob("worker-*")))))
+    places = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
     seats = [
         MemberRecord(
@@ -348,7 +356,7 @@ def first_round(
 
 def clear(folder: Path) -> None:
     """Remove the coordinator's state and the results of finished workers from a stopped run."""
-    left = f"{STORE}*", "worker-*/final.safetensors"
-    for pattern in (*left, "worker-*/summary.json", "syncer-*/summary.json"):
+    left = f"{STORE}*", f"{WORKER_GLOB}/{FINAL}"
+    for pattern in (*left, f"{WORKER_GLOB}/{SUMMARY}", f"{SYNCER_GLOB}/{SUMMARY}"):
         for file in folder.glob(pattern):
             file.unlink()

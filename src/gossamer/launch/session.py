@@ -23,6 +23,7 @@ from gossamer.membership.views import note_of
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.signals import signals_call
 
@@ -250,7 +251,7 @@ def follow(
 
     def resume_advice(words: str) -> str:
         """Return the command that goes on, after `words`; or that there is none."""
-        if not any(complete(worker) for worker in folder.glob("worker-*")):
+        if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
             return f"no checkpoint was saved in {folder}; a new run needs a new folder"
         return f"{words}: {gossamer_command('launch', '--resume', folder)}"
 

@@ -48,6 +48,7 @@ from gossamer.utils.files import (
     to_json,
     write_atomically,
 )
+from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 
 DATA = "data.json"
-_VERSIONED = ("summary.json", "model.json")  # besides each line of metrics.jsonl
+_VERSIONED = (SUMMARY, "model.json")  # besides each line of metrics.jsonl
 
 
 class RunFolder:
@@ -105,7 +106,7 @@ class RunFolder:
                 f"the run in {str(self.path)!r} has no checkpoint; start it again in a new "
                 f"folder: {gossamer_command('train', self.path / 'config.toml')}"
             )
-        self._begin_again(recipe, int(checkpoint.name.removeprefix("round-")))
+        self._begin_again(recipe, round_of(checkpoint))
         sweep(self.checkpoints)
         return checkpoint
 
@@ -124,7 +125,7 @@ class RunFolder:
         check_folder_version(self.path)
         self.events()  # refuses lines of another version, before anything is changed
         self._lock = FolderLock(self.path)
-        (self.path / "summary.json").unlink(missing_ok=True)
+        (self.path / SUMMARY).unlink(missing_ok=True)
         if recipe is not None:
             write_atomically(self.path / "config.toml", dump_recipe(recipe))
         self._cut_metrics(rounds)
@@ -145,7 +146,7 @@ class RunFolder:
 
     @property
     def is_finished(self) -> bool:
-        return (self.path / "summary.json").is_file()
+        return (self.path / SUMMARY).is_file()
 
     @property
     def has_result(self) -> bool:
@@ -202,7 +203,7 @@ class RunFolder:
             raise ConfigError(
                 f"the run in {str(self.path)!r} has not finished; continue it with: {resume}{end}"
             )
-        return read_json_object(self.path / "summary.json")
+        return read_json_object(self.path / SUMMARY)
 
     def events(self, kind: str | None = None) -> list[dict[str, Any]]:
         """The lines of `metrics.jsonl`, of one kind if given; a torn last line is left out.
@@ -236,7 +237,7 @@ class RunFolder:
 
     def write_summary(self, summary: Mapping[str, Any]) -> None:
         content = {"schema_version": SCHEMA_VERSION, **summary}
-        write_atomically(self.path / "summary.json", to_json(content, indent=2) + "\n")
+        write_atomically(self.path / SUMMARY, to_json(content, indent=2) + "\n")
 
     def write_parameters(
         self, recipe: Recipe, parameters: Tensor, averaged: Mapping[str, Tensor]
@@ -323,7 +324,7 @@ class RunFolder:
             try:
                 self.summary()
             except ConfigError as error:
-                if any(map(complete, (self.checkpoints, *self.path.glob("worker-*")))):
+                if any(map(complete, (self.checkpoints, *self.path.glob(WORKER_GLOB)))):
                     export = gossamer_command("export", self.path)
                     error.add_note(f"{export} writes the model of its newest checkpoint")
                 raise
@@ -392,7 +393,7 @@ def how_to_resume(path: Path) -> str | None:
 
     That is a command, or a call in the user's program, which alone can make its task.
     """
-    if (path / "summary.json").is_file() or (path / "comparison.json").is_file():
+    if (path / SUMMARY).is_file() or (path / "comparison.json").is_file():
         return None
     if (path / "methods.json").is_file():
         return gossamer_command("compare", "--resume", path)

@@ -7,13 +7,14 @@ from typing import Any
 
 from gossamer.recipe.loading import flat
 from gossamer.report.run_folder import RunFolder, read_json_object
+from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
 
 
 def worker_folders(folder: Path) -> list[Path]:
     """Return the folders of workers in `folder`, or `folder` where it is one; empty for others."""
     if (folder / "config.toml").is_file() or (folder / "methods.json").is_file():
         return []
-    found = [folder, *sorted(folder.glob("worker-*"))]
+    found = [folder, *sorted(folder.glob(WORKER_GLOB))]
     return [path for path in found if RunFolder(path).events("start")]  # one that begins has none
 
 
@@ -23,7 +24,7 @@ def worker_row(folder: Path) -> dict[str, Any]:
     rounds, start = run.events("round"), run.events("start")[-1]
     last = rounds[-1] if rounds else {}
     totals = last.get("totals", {})
-    summary = read_json_object(folder / "summary.json") if run.is_finished else {}
+    summary = read_json_object(folder / SUMMARY) if run.is_finished else {}
     return {
         **{key: start[key] for key in ("method", "worker", "workers", "seed", "world")},
         "label": f"worker {start['worker']}, {start['method']}",

@@ -67,6 +67,7 @@ from gossamer.utils.checkpoint_folders import (
     seal,
 )
 from gossamer.utils.fingerprint import first_difference
+from gossamer.utils.run_files import round_name
 from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 4
@@ -78,7 +79,7 @@ Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors 
 
 def folder_of(root: Path, round_index: int) -> Path:
     """Return where the checkpoint after `round_index` completed rounds lies."""
-    return root / f"round-{round_index:06d}"
+    return root / round_name(round_index)
 
 
 @dataclass

@@ -25,6 +25,7 @@ from typing import Any
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.migrations.checkpoints import read_unsealed
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.run_files import ROUND_PREFIX
 
 STATE = "state.json"
 LOCK = ".lock"  # in a folder while a process writes to it, and after that process was killed
@@ -35,7 +36,7 @@ _BLOCK_BYTES = 1 << 20
 _log = logging.getLogger(__name__)
 
 
-def complete(root: Path, stem: str = "round-") -> dict[int, Path]:
+def complete(root: Path, stem: str = ROUND_PREFIX) -> dict[int, Path]:
     """Return the complete checkpoints in `root` by their numbers, ascending.
 
     Those have a `state.json`. What else is there, such as a copy, is not ours.
@@ -204,7 +205,7 @@ def _warn_of_left_over(path: Path) -> None:
     _log.warning("%s is no longer needed, but cannot be removed; is a file of it open?", path)
 
 
-def sweep(root: Path, stem: str = "round-") -> list[Path]:
+def sweep(root: Path, stem: str = ROUND_PREFIX) -> list[Path]:
     """Remove what killed processes have left incomplete in `root`. Only for the one that has it.
 
     Returns the checkpoints among that which had their name, but no `state.json`.

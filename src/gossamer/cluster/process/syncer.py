@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator import client
-from gossamer.cluster.export import syncer_folder
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
@@ -31,6 +30,7 @@ from gossamer.membership.protocol import Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
+from gossamer.utils.run_files import syncer_folder
 
 TELL_EVERY_S = 1.0  # the shortest time between two events with its totals
 

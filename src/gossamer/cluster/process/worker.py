@@ -19,7 +19,7 @@ from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import FINAL, read_summary, write_summary
+from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
@@ -34,6 +34,7 @@ from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
+from gossamer.utils.run_files import FINAL, worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
@@ -133,7 +134,7 @@ class WorkerProcess(Process, Worker):
         self.index = self._replica.worker = self.peer_id
         self._others_train = status.phase == "running"
         if self._home is not None:
-            name, stem = f"worker-{self.peer_id:03d}", WorkerCheckpoints.stem
+            name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
             root = self._settle_at(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
             if self._keeps_journal:

@@ -48,6 +48,7 @@ from gossamer.utils.checkpoint_folders import (
     sweep,
     written_atomically,
 )
+from gossamer.utils.run_files import ROUND_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 1
@@ -288,7 +289,7 @@ class Checkpoints:
 class WorkerCheckpoints(Checkpoints):
     """The checkpoints of one worker, by completed rounds."""
 
-    stem = "round-"
+    stem = ROUND_PREFIX
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT

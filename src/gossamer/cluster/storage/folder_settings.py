@@ -13,6 +13,7 @@ from gossamer.cluster.storage.remote import METRICS
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import SYNCER_GLOB, WORKER_GLOB
 
 
 class FolderSettings(NamedTuple):
@@ -85,7 +86,7 @@ def _earlier_run(
     run: Path, run_id: str, configuration: Mapping[str, Any]
 ) -> tuple[float, Path, str] | None:
     """Return the time, the folder and a description of another run's checkpoints, if they fit."""
-    processes = [*sorted(run.glob("worker-*")), *sorted(run.glob("syncer-*"))]
+    processes = [*sorted(run.glob(WORKER_GLOB)), *sorted(run.glob(SYNCER_GLOB))]
     saved = []
     with suppress(OSError):  # of another user, or of a running run that has just removed one
         for folder in processes:

@@ -11,8 +11,7 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.files import to_json, write_atomically
-
-FINAL, SUMMARY = "final.safetensors", "summary.json"
+from gossamer.utils.run_files import FINAL, SUMMARY
 
 
 def write_summary(root: Path, summary: dict[str, Any]) -> None:

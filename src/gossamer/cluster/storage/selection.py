@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
-from gossamer.cluster.storage.results import FINAL, read_summary
+from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
+from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX, worker_name
 
 _log = logging.getLogger(__name__)
 
@@ -76,8 +77,8 @@ class Selection:
 
 def worker_folders_of(run: Path) -> dict[int, Path]:
     """Return the folders `worker-NNN` in a run's folder by index, or that folder if it is one."""
-    for paths in (sorted(run.glob("worker-*")), [run.resolve()]):
-        numbers = {path: path.name.removeprefix("worker-") for path in paths if path.is_dir()}
+    for paths in (sorted(run.glob(WORKER_GLOB)), [run.resolve()]):
+        numbers = {path: path.name.removeprefix(WORKER_PREFIX) for path in paths if path.is_dir()}
         found = {int(n): p for p, n in numbers.items() if n != p.name and n.isdecimal()}
         if found:
             return found
@@ -188,7 +189,7 @@ def _of_one_run(run: Path, models: list[SavedModel]) -> list[SavedModel]:
         models = [model for model in models if _is_whole(model)]  # the damage may be in an id
     if len(runs := workers_by_run(models)) > 1:
         each = "; ".join(
-            f"run {run_id[:8]} in {', '.join(f'worker-{w:03d}' for w in sorted(workers))}"
+            f"run {run_id[:8]} in {', '.join(map(worker_name, sorted(workers)))}"
             for run_id, workers in runs.items()
         )
         raise ConfigError(
