@@ -19,7 +19,8 @@ from gossamer.cli import parser
 from gossamer.recipe.loading import load_recipe, shipped_recipes, variant
 
 ROOT = Path(__file__).parent.parent
-PROGRAMS = ("src/gossamer/commands", "examples", "benchmarks")
+SCRIPT_FOLDERS = ("benchmarks", "benchmarks/papers", "tests/stress", "tools")
+PROGRAMS = ("src/gossamer/commands", "examples", *SCRIPT_FOLDERS)
 PLACEHOLDER = re.compile(r"[A-Z]+")
 
 

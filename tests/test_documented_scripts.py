@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from test_documented_commands import ROOT, understand
+from test_documented_commands import ROOT, SCRIPT_FOLDERS, understand
 
 PAGE = (ROOT / "docs/how-to/cluster.md").read_text(encoding="utf-8")
 
@@ -96,13 +96,18 @@ def test_own_loops_join_where_the_coordinator_listens(place: str) -> None:
 
 
 # Those without a parser would do their work.
-BENCHMARKS = [p.name for p in ROOT.glob("benchmarks/*.py") if "argparse" in p.read_text("utf-8")]
+SCRIPTS = [
+    f"{folder}/{path.name}"
+    for folder in SCRIPT_FOLDERS
+    for path in (ROOT / folder).glob("*.py")
+    if "argparse" in path.read_text("utf-8")
+]
 
 
 @pytest.mark.usefixtures("warm_python")
-@pytest.mark.parametrize("script", sorted(BENCHMARKS))
-def test_each_benchmark_finds_its_imports(script: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("script", sorted(SCRIPTS))
+def test_each_script_finds_its_imports(script: str, tmp_path: Path) -> None:
     """They import from `tests`, and no other test runs them as scripts."""
-    command = [sys.executable, str(ROOT / "benchmarks" / script), "--help"]
+    command = [sys.executable, str(ROOT / script), "--help"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -1,8 +1,8 @@
 """Learners that join a running Decoupled run and leave it: what it costs, and what it saves.
 
-    python benchmarks/scavenging.py times
-    python benchmarks/scavenging.py simulated
-    python benchmarks/scavenging.py real
+    python benchmarks/papers/scavenging.py times
+    python benchmarks/papers/scavenging.py simulated
+    python benchmarks/papers/scavenging.py real
 
 `times` trains on the same tokens with 4 learners, and with 1, 2, 4 or 12 more that join for the
 second half of them, and prints the time that the run takes beside the paper's (2604.21428, its
@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
 
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
@@ -116,7 +116,7 @@ def simulated() -> dict[str, Any]:
 
 def real() -> dict[str, Any]:
     """Let five join and three leave among processes on this machine."""
-    sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
+    sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "cluster"))
     from processes import Cluster, forge_in
     from scavenging_runs import RUN, come_and_go
 

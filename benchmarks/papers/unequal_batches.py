@@ -1,6 +1,6 @@
 """The loss where slower workers get smaller batches, beside that with equal ones.
 
-    python benchmarks/unequal_batches.py --seeds 5 --out batches.jsonl
+    python benchmarks/papers/unequal_batches.py --seeds 5 --out batches.jsonl
 
 All runs train on the same number of tokens in each step; only the workers' shares differ. Finished
 runs are in the file, and are not repeated.

@@ -1,6 +1,6 @@
 """Kills all processes of a run at once, repeatedly, and checks what is lost and left over.
 
-    python benchmarks/kill_everything.py --method diloco --kills 200 --json
+    python tests/stress/kill_everything.py --method diloco --kills 200 --json
 
 A coordinator and its workers, and syncers where the method has them, train a tiny model with a
 checkpoint each round. `kill -9` ends all of them at a moment drawn from the seed: shortly after the
@@ -24,8 +24,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
 
 from kills import Death, Kills, draw_death
 from processes import Cluster, Forge, forge_in
@@ -85,7 +85,7 @@ def explain(options: argparse.Namespace, life: int, death: Death, folder: Path) 
     first = life - life % LIVES_OF_A_RUN
     print(
         f"failed in or after life {life}: {death}\nfiles: {sorted(map(str, folder.rglob('*')))}\n"
-        f"again: python benchmarks/kill_everything.py --method {options.method} "
+        f"again: python tests/stress/kill_everything.py --method {options.method} "
         f"--workers {options.workers} --seed {options.seed} --first {first} --kills {life + 1}",
         file=sys.stderr,
     )

@@ -1,6 +1,6 @@
 """Make the shipped digits from scikit-learn's copy of them; needs scikit-learn.
 
-    python benchmarks/make_digits.py src/gossamer/data/digits
+    python tools/make_digits.py src/gossamer/data/digits
 
 1797 images of 8 x 8 in 17 grey levels. Every fifth one of each class is held out.
 """

@@ -1,6 +1,6 @@
 """Opens ten thousand hostile connections to one worker of a run, and checks the run.
 
-    python benchmarks/hostile_connections.py --connections 10000 --json
+    python tests/stress/hostile_connections.py --connections 10000 --json
 
 Three workers with certificates train a small model. From round 5 on somebody without one opens
 connections to worker 0 as fast as it can, says nothing, nonsense, or the beginning of a greeting on

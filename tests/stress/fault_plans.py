@@ -1,10 +1,10 @@
 """Random fault plans by the thousand: what must hold after each is in `tests/harnesses`.
 
-    python benchmarks/fault_plans.py --seeds 0-4999 --out plans.jsonl
-    python benchmarks/fault_plans.py --seeds 17-17        # the same run again, with its plan
-    python benchmarks/fault_plans.py --seeds 0-999 --defect hung-workers-join-again
-    python benchmarks/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
-    python benchmarks/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
+    python tests/stress/fault_plans.py --seeds 0-4999 --out plans.jsonl
+    python tests/stress/fault_plans.py --seeds 17-17        # the same run again, with its plan
+    python tests/stress/fault_plans.py --seeds 0-999 --defect hung-workers-join-again
+    python tests/stress/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
+    python tests/stress/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
 
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
@@ -22,7 +22,7 @@ from pathlib import Path
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
@@ -58,7 +58,7 @@ def main() -> None:
             end, wrong = failure_of(case)
             ends[end] += 1
             if wrong is not None:
-                again = f"python benchmarks/fault_plans.py --seeds {seed}-{seed}"
+                again = f"python tests/stress/fault_plans.py --seeds {seed}-{seed}"
                 again += f" --defect {given.defect}" if given.defect else ""
                 again += " --faulty" if given.faulty else ""
                 again += " --slow" if given.slow else ""

@@ -1,7 +1,7 @@
 """Pastes the printed commands into a shell that has only the wheel, and logs what they do.
 
-    python benchmarks/pasted_commands.py --out /tmp/pasted      # an hour; as root, for addresses
-    python benchmarks/pasted_commands.py --out /tmp/pasted --only laptop
+    python tests/stress/pasted_commands.py --out /tmp/pasted      # an hour; as root, for addresses
+    python tests/stress/pasted_commands.py --out /tmp/pasted --only laptop
 
 It builds the wheel, installs it in a new virtual environment outside the clone, and works in new
 folders there. Commands that take longer than `--at-most` are stopped by Ctrl-C, as somebody who is
@@ -23,7 +23,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 ADDRESSES = (
     "10.0.0.1",
     "10.0.0.2",

@@ -1,6 +1,6 @@
 """Looks for growing memory in a long run of a tiny model whose workers are killed repeatedly.
 
-    python benchmarks/soak.py --rounds 1000 --kill-every 20 --json
+    python tests/stress/soak.py --rounds 1000 --kill-every 20 --json
 
 Worker 0 is never killed, the others are in turn, each as soon as the one before is back. Every few
 rounds each worker notes its resident memory, asyncio tasks, threads and file descriptors, and so

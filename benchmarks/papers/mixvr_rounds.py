@@ -1,8 +1,8 @@
 """How many rounds each method needs to reach the optimal statistical rate, as the samples grow.
 
-    python benchmarks/mixvr_rounds.py check      # the loops here are the methods
-    python benchmarks/mixvr_rounds.py sweep --out rounds.jsonl --limit 150  # until it exits with 0
-    python benchmarks/mixvr_fit.py rounds.jsonl --plot docs/images/mixvr_rounds.svg
+    python benchmarks/papers/mixvr_rounds.py check      # the loops here are the methods
+    python benchmarks/papers/mixvr_rounds.py sweep --out r.jsonl --limit 150  # until exit 0
+    python benchmarks/papers/mixvr_fit.py r.jsonl --plot docs/images/mixvr_rounds.svg
 
 N samples are shared by M workers in R rounds, N / (M R) each. `sweep` runs every method for every
 N, M and R on a problem whose optimum is known, with 20 step sizes a factor sqrt(2) apart and many

@@ -1,6 +1,6 @@
 """A sweep of 24 runs on a local Ray of three nodes, one of which is killed, beside the serial runs.
 
-    python benchmarks/sweep_on_ray.py
+    python tests/stress/sweep_on_ray.py
 
 It runs `gossamer compare` twice, here in turn and on the cluster, and compares the summaries of all
 runs, with the digests of their parameters and of the order of their events.
@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
 
 SWEEP = [
     "compare", "digits", "--method", "local_mixvr", "--method", "diloco", "--method", "local_sgd",

@@ -1,6 +1,6 @@
 """Sites of several processes that a local Ray of three nodes places, and one of which is killed.
 
-    python benchmarks/sites_on_ray.py --method diloco:inner_steps=4
+    python tests/stress/sites_on_ray.py --method diloco:inner_steps=4
 
 Two sites of two ranks (FSDP2 over gloo, under torchrun) and a third of one rank train for five
 rounds. It prints how far their parameters are from those of three single processes with
@@ -22,7 +22,7 @@ from pathlib import Path
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
 
 PROGRAM = f"'{Path(__file__).resolve()}' --work --method "
 ALONE = f"exec python {PROGRAM}"

@@ -1,6 +1,6 @@
 """Make the shipped tokenizer from the shipped text; needs the library tokenizers.
 
-    python benchmarks/make_tokenizer.py src/gossamer/data/tokenizer.json
+    python tools/make_tokenizer.py src/gossamer/data/tokenizer.json
 
 2,048 tokens: all 256 bytes, so that any text can be written, what is frequent in Shakespeare, and
 the end of a text.

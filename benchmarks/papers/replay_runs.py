@@ -1,6 +1,6 @@
 """Real runs with kills, a return and a cut link, done again bit for bit from their event tapes.
 
-    python benchmarks/replay_runs.py --runs 3
+    python benchmarks/papers/replay_runs.py --runs 3
 
 Four workers on hosts of their own (network namespaces, so as root) carry out a recipe. Two of them
 are killed, one comes back, and nothing gets through between two others for a while. Then `gossamer

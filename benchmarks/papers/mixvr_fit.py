@@ -1,6 +1,6 @@
 """Rounds needed against samples, fitted and drawn, from what `mixvr_rounds.py sweep` wrote.
 
-    python benchmarks/mixvr_fit.py benchmarks/results/mixvr_rounds.jsonl --plot mixvr_rounds.svg
+    python benchmarks/papers/mixvr_fit.py benchmarks/results/mixvr_rounds.jsonl.xz --plot fit.svg
 
 For each method, M and N: the least R at which the mean excess loss over the seeds, with the best of
 the step sizes, is at most TARGET |w*| sigma / sqrt(N), interpolated between powers of two on
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import lzma
 import math
 from collections import defaultdict
 from pathlib import Path
@@ -29,7 +30,8 @@ def load(paths: list[Path]) -> dict[tuple[str, int], dict[int, Curve]]:
     """By (method, M): by N: the curve. Rows of the same R with other seeds are joined."""
     parts: dict[tuple[str, int, int, int], dict[int, list[float]]] = defaultdict(dict)
     for path in paths:
-        for line in path.read_text().splitlines():
+        stored = path.read_bytes()
+        for line in (lzma.decompress(stored) if path.suffix == ".xz" else stored).splitlines():
             row = json.loads(line)
             key = (row["method"], row["workers"], row["samples"], row["rounds"])
             parts[key].update(zip(row["seeds"], row["excess_loss"], strict=True))

@@ -1,7 +1,7 @@
 """Decoupled DiLoCo on the shipped text: unequal learners, lost learners, merge rules and codecs.
 
-    python benchmarks/decoupled_text.py work
-    python benchmarks/decoupled_text.py table
+    python benchmarks/papers/decoupled_text.py work
+    python benchmarks/papers/decoupled_text.py table
 
 `work` does what PLAN lists, in its order: a row of tries chooses a method's learning rates, with a
 seed of its own; the parts repeat the best of them with other seeds. Each result is appended to the

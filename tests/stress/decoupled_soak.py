@@ -1,7 +1,7 @@
 """Decoupled DiLoCo under fault plans by the thousand, and its memory over ten thousand steps.
 
-    python benchmarks/decoupled_soak.py plans --seeds 1000
-    python benchmarks/decoupled_soak.py memory
+    python tests/stress/decoupled_soak.py plans --seeds 1000
+    python tests/stress/decoupled_soak.py memory
 
 `plans` draws settings, speeds, links and faults from each seed, and checks that every token is
 accounted for and merged at most once, that no merge has made NaN, and that the run ends. It prints
@@ -25,7 +25,7 @@ from typing import Any
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure

@@ -1,6 +1,6 @@
 """What one norm of Radial-Directional Averaging spans: a tensor, a row of it, or none at all.
 
-    python benchmarks/merge_rules.py --out merge_rules.jsonl
+    python benchmarks/papers/merge_rules.py --out merge_rules.jsonl
 
 Decoupled DiLoCo on the shipped text with 8 and 16 learners, which see equal numbers of tokens in
 all. Each rule has the same tries of its outer learning rate, on one seed; the best is repeated on

@@ -1,6 +1,6 @@
 """Opens a report and a live page in headless Chromium: errors, size, and pictures.
 
-    python benchmarks/report_in_browser.py --out /tmp/pages
+    python tests/stress/report_in_browser.py --out /tmp/pages
 
 It simulates 1,000 rounds of 8 workers in about two minutes. While the run goes on, `gossamer
 watch` shows it. No page may write an error to the console, ask another server, or be wider than the

@@ -1,6 +1,6 @@
 """A Llama of Hugging Face from one recipe, simulated and between processes, with a killed worker.
 
-    python benchmarks/causal_lm.py --seeds 3 --out causal_lm.jsonl
+    python tests/stress/causal_lm.py --seeds 3 --out causal_lm.jsonl
 
 DiLoCo, 4 workers, 2.6M parameters, the shipped tokenizer and text. Worker 1 is killed in its fourth
 round and comes back, in the simulator and by `kill -9`. Undisturbed simulations give the spread

@@ -1,7 +1,7 @@
 """The examples `llama_*.py`, two workers each: one is killed and comes back; loss and text.
 
-    python benchmarks/training_loops.py run --out benchmarks/results/training_loops.jsonl
-    python benchmarks/training_loops.py show benchmarks/results/training_loops.jsonl
+    python tests/stress/training_loops.py run --out training_loops.jsonl
+    python tests/stress/training_loops.py show training_loops.jsonl
 
 The plain loop runs undisturbed with three seeds too, for the spread. A run takes three minutes.
 """
@@ -18,7 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 ROUNDS, INNER_STEPS = 30, 20  # a killed worker misses about four rounds
 WAYS = ("loop", "trainer", "accelerate", "fabric")
 SEEDS = (0, 1, 2)

@@ -1,8 +1,8 @@
 """Local MixVR and its baselines on images: test accuracy against the number of rounds.
 
-    python benchmarks/mixvr_images.py run --suite mnist --file results.jsonl   # what is missing
-    python benchmarks/mixvr_images.py show --file results.jsonl --plot accuracy.png
-    python benchmarks/mixvr_images.py check
+    python benchmarks/papers/mixvr_images.py run --suite mnist --file results.jsonl
+    python benchmarks/papers/mixvr_images.py show --file results.jsonl --plot accuracy.png
+    python benchmarks/papers/mixvr_images.py check
 
 `run` and `check` need Fashion-MNIST (`sudo apt-get install dataset-fashion-mnist`). `run` does a
 few minutes of work and stops; call it until it exits with 3, which says that nothing is left.
