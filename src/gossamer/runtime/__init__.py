@@ -1,0 +1,11 @@
+"""The parts of a worker that the simulator and the cluster runtime share.
+
+- `context`: the one implementation of `Context`, which is all that a method sees.
+- `participant`, `worker`: joining a run, running the method, and joining again after an eviction.
+- `donor`, `state_transfer`: how a joiner gets its state from a running worker.
+- `mailbox`, `letterbox`, `patience`: received messages and letters, and the waits for them.
+- `interfaces`, `transport`: what a runtime must supply.
+- `progress`, `peers`, `memory`: a worker's reported progress, its peers, and its memory plan.
+
+May import `membership`, `methods` and the layers below them; never `sim` or `cluster`.
+"""
