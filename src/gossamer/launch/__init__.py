@@ -1,0 +1,9 @@
+"""Starts and supervises all processes of a cluster run: `gossamer launch`.
+
+What is started (`programs`: a recipe's worker, a syncer, a user's program) is separate from where
+it runs (`resources`: this machine, or Ray through `ray_backend`). `supervisor` restarts processes
+that die, and `reaper` leaves no process of a user's program behind. `session` joins these with a
+coordinator; `recipe_session` and `program_session` are its two kinds.
+
+May import `report`, `deployment`, `recipe` and the layers below them.
+"""

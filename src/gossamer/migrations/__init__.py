@@ -1,5 +1,9 @@
 """Migrations: what earlier releases stored or were given, in today's form.
 
-They are functions on plain documents and tensors, and import no other layer, so that each layer can
-call them. Stored files are read through them, and never rewritten.
+Stored data: `checkpoints`, `simulations`, `states`, `stores`. Names in users' recipes, commands and
+programs: `recipes`, `flags`, `names`, `modules`.
+
+Migrations are functions on plain documents and tensors. They import no other layer than `errors`,
+so that each layer can call them. Stored files are read through them, and never rewritten. A new
+layout needs a new version, and a migration that keeps the runs in `tests/releases/stored` working.
 """

@@ -1,1 +1,8 @@
-"""Estimates of the time, cost, traffic and memory of a run: `gossamer plan`."""
+"""Estimates of the time, cost, traffic and memory of a run: `gossamer plan`.
+
+`question` holds the settings. `estimate` simulates a few rounds of each method without numerics and
+extrapolates, and `decision` recommends a method. No loss is predicted: `evidence` has published
+losses only.
+
+May import `recipe`, the runtimes and the layers below them.
+"""
