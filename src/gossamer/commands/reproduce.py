@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -16,7 +17,7 @@ from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
-    from gossamer.reproduce.findings import PublishedTable
+    from gossamer.reproduce.findings import Findings, Order, PublishedTable
 
 RESULTS = Path("runs") / "reproduce.jsonl"
 
@@ -71,18 +72,11 @@ def reproduce(
 
         gossamer reproduce gasloc/many-steps --results losses.jsonl --show
     """
-    from gossamer.experiments.single import device_note, stopping_on_signals
+    from gossamer.experiments.single import stopping_on_signals
     from gossamer.reproduce.catalogue import TABLES, find_tables
     from gossamer.reproduce.findings import Findings, Order
     from gossamer.reproduce.tuned import Results
     from gossamer.sim.listener import StopFlag
-
-    said: set[str] = set()
-
-    def tell_device(trained: Recipe) -> None:
-        if (note := device_note(trained)) is not None and note not in said:
-            said.add(note)
-            print_note(note)
 
     planned = _planned_tables()
     known = TABLES | planned
@@ -93,7 +87,6 @@ def reproduce(
         tables = find_tables(table, known)
         if show and not results.exists():
             print_note(f"--results: no file {str(results)!r}, so no finished runs are shown")
-        found = []
         # Planned tables save nothing, so Ctrl-C ends them at once.
         is_planned = tables[0].name in planned
         with nullcontext(StopFlag()) if is_planned else stopping_on_signals() as stop:
@@ -105,16 +98,37 @@ def reproduce(
                 stop,
                 Pace().show,
                 show,
-                starting=tell_device,
+                starting=_device_notifier(),
             )
-            for one in tables:
-                if not show:
-                    print_note(f"{one.name}: takes {one.duration}")
-                found += one.make(order)
+            found = _compute(tables, order, announce=not show)
     if json:
         print_json({"schema_version": 1, "tables": [one.as_json() for one in found]})
     else:
         print_findings(found)
+
+
+def _compute(tables: Iterable[PublishedTable], order: Order, *, announce: bool) -> list[Findings]:
+    """Return the findings of all tables; with `announce`, print how long each will take."""
+    found: list[Findings] = []
+    for table in tables:
+        if announce:
+            print_note(f"{table.name}: takes {table.duration}")
+        found += table.make(order)
+    return found
+
+
+def _device_notifier() -> Callable[[Recipe], None]:
+    """Return a function that prints the note on a recipe's device, each note only once."""
+    from gossamer.experiments.single import device_note
+
+    printed: set[str] = set()
+
+    def notify(recipe: Recipe) -> None:
+        if (note := device_note(recipe)) is not None and note not in printed:
+            printed.add(note)
+            print_note(note)
+
+    return notify
 
 
 def _planned_tables() -> dict[str, PublishedTable]:
