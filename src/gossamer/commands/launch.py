@@ -23,6 +23,7 @@ from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.units import format_workers
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
@@ -304,7 +305,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     )
     try:
         return follow(
-            f"{recipe.method.name}, {workers} workers",
+            f"{recipe.method.name}, {format_workers(workers)}",
             folder.path,
             resources_of(on, needs, recipe.cluster, folder.path),
             lambda places, view: RecipeSession(plan, places, view),

@@ -34,6 +34,7 @@ from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, worker_folder
+from gossamer.utils.units import format_workers
 
 PATIENCE_S = 10.0  # for programs that have done the last round, before it is said who is waited for
 
@@ -145,7 +146,7 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
     lock = FolderLock(folder)
     try:
         return follow(
-            f"{recipe.method.name}, {asked.workers} workers",
+            f"{recipe.method.name}, {format_workers(asked.workers)}",
             folder,
             resources_of(
                 asked.on,

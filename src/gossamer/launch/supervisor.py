@@ -42,7 +42,7 @@ class StartedProcess(Protocol):
         """End it at once."""
 
     def last_words(self) -> str:
-        """Return the last line that it wrote to stderr; empty if there is none."""
+        """Return why the process ended, usually its last line on stderr; empty if unknown."""
 
 
 Starter = Callable[[int, Tell], Awaitable[StartedProcess]]
@@ -275,6 +275,8 @@ class Child:
             self._child.send_signal(number)
 
     def last_words(self) -> str:
+        if self._child.returncode == -signal.SIGKILL:
+            return ""  # it had no chance to write why it ended, so its last line is unrelated
         with self._program.log.open("rb") as file:
             file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
             lines = file.read().decode(errors="replace").strip().splitlines()

@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.utils.units import format_bytes, format_duration
+from gossamer.utils.units import format_bytes, format_duration, format_workers
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
 STYLES = {"running": "green", "joining": "yellow", "waiting": "yellow", "lost": "red"}
@@ -162,7 +162,7 @@ def round_line(event: Mapping[str, Any], num_rounds: int) -> str:
     parts = [
         f"round {event['round']}/{num_rounds}",
         *([] if loss is None else [f"loss {loss:.3f}"]),
-        f"{event['workers']} workers",
+        format_workers(event["workers"]),
         f"{event['utilization']:.1%} utilised",
         f"{format_bytes(event['bytes_sent_total'])} sent",
         format_duration(event["time_s"]),

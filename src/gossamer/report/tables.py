@@ -210,6 +210,9 @@ def _name(row: Row) -> str:
     return str(row.get("label", row.get("method", "run")))
 
 
+_SINGULAR = {"workers": "{} worker", "rounds": "{} round", "inner_steps": "{} inner step a round"}
+
+
 def _setting(rows: Sequence[Row]) -> str:
     """Return the settings that the rows have in common, for the title."""
     first = rows[0] if rows else {}
@@ -223,5 +226,5 @@ def _setting(rows: Sequence[Row]) -> str:
     ):
         value = first.get(key)
         if value is not None and all(row.get(key) == value for row in rows):
-            parts.append(text.format(value))
+            parts.append((_SINGULAR.get(key, text) if value == 1 else text).format(value))
     return ", ".join(parts)

@@ -163,6 +163,11 @@ def format_count(count: float) -> str:
     return f"{count:.3g}"
 
 
+def format_workers(count: int) -> str:
+    """Return a number of workers in words: "1 worker", "4 workers"."""
+    return f"{count} worker{'' if count == 1 else 's'}"
+
+
 def format_duration(seconds: float) -> str:
     """ "45.2 s", "3.5 min", "16.0 h", "12.3 d", "2.7 years"; never thousands of days."""
     if abs(seconds) >= 1000 * 86400.0:
