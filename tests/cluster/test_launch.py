@@ -474,6 +474,14 @@ async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Pat
     assert (tmp_path / "worker-004" / "log.txt").read_text() == "oh no\n"
 
 
+async def test_the_log_of_a_killed_process_is_not_given_as_the_cause(tmp_path: Path) -> None:
+    text = "import os; os.write(2, b'loading data'); os.kill(os.getpid(), 9)"
+    process = await start_here(lambda worker: Script(tmp_path / "log", text), 0, lambda *_: None)
+    assert await process.wait() == -signal.SIGKILL
+    assert (tmp_path / "log").read_text() == "loading data"
+    assert process.last_words() == ""
+
+
 async def test_all_that_a_users_program_says_is_told_as_a_terminal_shows_it(tmp_path: Path) -> None:
     told: Told = []
     says = r"""
@@ -550,6 +558,7 @@ def test_a_round_as_a_line() -> None:
     event = {"round": 2, "train_loss": None, "workers": 3, "utilization": 0.5,
              "bytes_sent_total": 1e6, "time_s": 60.0}  # fmt: skip
     assert round_line(event, 8) == "round 2/8 · 3 workers · 50.0% utilised · 1 MB sent · 1.0 min"
+    assert " · 1 worker · " in round_line({**event, "workers": 1}, 8)
 
 
 class Pretrained(nn.Linear):
