@@ -6,7 +6,9 @@ the commands that are printed begin with `gossamer` (`test_shell.py` has the oth
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import inspect
 import logging
 import os
 import signal
@@ -23,8 +25,8 @@ import pytest
 import torch
 from hypothesis import HealthCheck, settings
 
-import warm_python as warm
 from gossamer.utils.gc_tuning import YOUNG_MAX
+from harnesses import warm_python as warm
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays
@@ -36,6 +38,7 @@ settings.register_profile(
 )
 settings.load_profile("steady")
 _LONG_AND_LATE = ("tests/scenarios/", "tests/sim/test_world_", "tests/training/test_devices.py")
+BOUND_S = 200.0  # for a test that is a coroutine
 _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH lacks them
 os.environ["PATH"] = os.pathsep.join(
     [str(Path(sys.executable).parent), os.environ["PATH"], *_ADMIN]
@@ -80,6 +83,18 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with long files that would come last, so that no core is left alone with one."""
     items.sort(key=lambda item: not item.nodeid.startswith(_LONG_AND_LATE))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run a test that is a coroutine, in an event loop of its own."""
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    given = {
+        name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters
+    }
+    asyncio.run(asyncio.wait_for(pyfuncitem.obj(**given), BOUND_S))
+    return True
 
 
 def pytest_collection_finish() -> None:

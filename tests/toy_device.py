@@ -21,7 +21,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -206,7 +205,6 @@ if __name__ == "__main__":
 
     torch.set_num_threads(1)
     toy_device.register()
-    sys.path.append(str(Path(__file__).parent / "cluster"))
     code = pytest.main(["-q", "-p", "no:cacheprovider", "-p", "no:xdist", *sys.argv[1:]])
     sys.stdout.flush()
     os._exit(int(code))  # at its end, Python would take the device from threads of PyTorch's

@@ -16,8 +16,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-import warm_python
 from gossamer import cli
+from harnesses import warm_python
 
 TESTS = Path(__file__).parents[1]
 BENCHMARK = runpy.run_path(str(TESTS.parent / "benchmarks" / "gpu.py"))

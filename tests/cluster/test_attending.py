@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import PATIENCE_S, Cluster
 
 from gossamer import cli
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from harnesses.processes import PATIENCE_S, Cluster
 
 RUN: dict[str, Any] = {
     "method": "diloco",

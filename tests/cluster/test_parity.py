@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Cluster
 
 from gossamer.sim.simulate import simulate
+from harnesses.processes import Cluster
 
 METHODS: list[tuple[str, dict[str, Any]]] = [
     ("data_parallel", {"inner_steps": 2}),  # each is an all-reduce

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from processes import Cluster
 
 from gossamer.replay.conductor import Replay
 from gossamer.replay.tapes import read_tapes
+from harnesses.processes import Cluster
 
 
 @pytest.mark.parametrize(

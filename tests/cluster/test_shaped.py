@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import Cluster, Forge, Process
 
 import gossamer as gm
 from gossamer.cluster.job import user_configuration
@@ -18,6 +17,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.testing.namespaces import missing, shaped_hosts
+from harnesses.processes import Cluster, Forge, Process
 
 REASON = missing()
 pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")

@@ -1,1 +1,1 @@
-"""Random fault plans and their checks, which the suite and `benchmarks/` share."""
+"""Helpers that several test modules, the stress checks and the benchmarks share."""

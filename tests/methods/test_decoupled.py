@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from torch import nn
 
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
 from gossamer.methods.decoupled_diloco import EMBEDDINGS
 from gossamer.mixing.schedule import Schedule
@@ -19,37 +18,19 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.chaos import elastic
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Outage
 from gossamer.sim.network.links import Network, WorkerLink
-from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.tasks.toy import TinyMLP
+from gossamer.sim.simulate import SimulationResult
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_runs import mean, run, total
 from harnesses.listeners import Warnings
 
-QUIET = Measure(every=0)
-FAST = Network(bandwidth="10Gbit/s", latency="1ms")
 UNEQUAL = Timing(step_time=1.0, speeds=(1, 1, 0.82, 0.82), jitter=0.1)
-
-
-def run(method: Method, *, workers: int = 4, rounds: int = 5, **more: Any) -> SimulationResult:
-    more.setdefault("training", Training(learning_rate=0.02, clip_norm=0))
-    more.setdefault("network", FAST)
-    task = TinyMLP(dtype=torch.float64)
-    return simulate(method=method, task=task, workers=workers, rounds=rounds, measure=QUIET, **more)
 
 
 def timed(method: Method, **more: Any) -> SimulationResult:
     """Return what `run` does, without numerics: the accounts are the same."""
     return run(method, numerics="none", **more)
-
-
-def total(result: SimulationResult, name: str) -> float:
-    cell = result.summary["records"].get(name, {"count": 0, "mean": 0.0})
-    return float(cell["count"] * cell["mean"])
-
-
-def mean(result: SimulationResult, name: str) -> float:
-    return float(result.summary["records"][name]["mean"])
 
 
 def check_conserved(result: SimulationResult, num_fragments: int) -> None:

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 import torch
 from pydantic import PrivateAttr
-from test_decoupled import mean, run, total
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
@@ -26,6 +25,7 @@ from gossamer.sim.simulate import SimulationResult
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_runs import mean, run, total
 
 STEADY = Timing(step_time=1.0)
 H, M = 6, 3

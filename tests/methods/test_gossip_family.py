@@ -18,7 +18,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from stops import assert_same, stopped_again_and_again
+from harnesses.stops import assert_same, stopped_again_and_again
 
 METHODS: list[Method] = [
     NoLoCo(inner_steps=3),

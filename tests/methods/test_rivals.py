@@ -39,7 +39,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from stops import assert_same, stopped_again_and_again
+from harnesses.stops import assert_same, stopped_again_and_again
 
 LR = 0.05
 OWN = Training(learning_rate=LR, schedule="constant")

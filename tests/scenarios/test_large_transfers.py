@@ -11,9 +11,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Cluster
-from programs import make_job
-from test_scenarios import RUN
 
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
@@ -23,6 +20,9 @@ from gossamer.sim.network.links import Network, PairLink, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
+from harnesses.processes import Cluster
+from harnesses.programs import make_job
+from harnesses.scenario_runs import RUN
 
 Start = Callable[..., Cluster]
 DEADLINE_S = 8.0

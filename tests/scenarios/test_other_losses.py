@@ -15,9 +15,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Cluster
-from programs import make_job
-from test_scenarios import ROUND_S, RUN, simulated
 
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.errors import RunFailed
@@ -30,6 +27,9 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of
 from harnesses.fault_cases import FaultCase, FaultyPeer
+from harnesses.processes import Cluster
+from harnesses.programs import make_job
+from harnesses.scenario_runs import ROUND_S, RUN, simulated
 
 Start = Callable[..., Cluster]
 NOBODY_HAS_IT = "none of workers 0, 1, 2 has a checkpoint"

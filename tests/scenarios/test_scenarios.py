@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Cluster, Forge, Process
 
 from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, GASLoC
@@ -32,28 +31,15 @@ from gossamer.sim.faults.settings import (
     StuckTraining,
 )
 from gossamer.sim.network.links import Network
-from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
-from gossamer.training.settings import Training
 from harnesses.fault_cases import FaultCase, Steps
 from harnesses.listeners import Warnings
+from harnesses.processes import Cluster, Forge, Process
+from harnesses.scenario_runs import ROUND_S, RUN, simulated
 
-ROUND_S = 4.0  # of virtual time
-RUN: dict[str, Any] = {
-    "method": "diloco", "hyperparameters": {"inner_steps": 4}, "workers": 3, "rounds": 100_000,
-    "step_time_s": 0.03, "deadline_s": 3.0, "checkpoint_every": 0,
-}  # fmt: skip
 HELD_IN = 3  # round
-
-
-def simulated(faults: Faults, rounds: int, **given: Any) -> SimulationResult:
-    given.setdefault("network", Network(latency="50ms", deadline="20s"))
-    return simulate(
-        method=DiLoCo(inner_steps=4), task=PureNoise(10), workers=3, rounds=rounds,
-        training=Training(clip_norm=0), timing=Timing(step_time=ROUND_S / 4),
-        measure=Measure(every=0), faults=faults, **given,
-    )  # fmt: skip
 
 
 def newest_round(process: Process) -> int:

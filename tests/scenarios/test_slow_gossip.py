@@ -27,7 +27,7 @@ from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from harnesses.listeners import Warnings
-from stops import assert_same, stopped_again_and_again
+from harnesses.stops import assert_same, stopped_again_and_again
 
 DEADLINE_S, ROUND_S, FOR_EVER = 8.0, 4.0, 1e6
 METHODS: dict[str, dict[str, Any]] = {

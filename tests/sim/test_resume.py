@@ -13,7 +13,6 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
-import stops
 from gossamer.errors import CheckpointError, ConfigError, Interrupted, RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import (
@@ -45,7 +44,8 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed, seal
-from stops import assert_same, stopped_again_and_again
+from harnesses import stops
+from harnesses.stops import assert_same, stopped_again_and_again
 
 METHODS: list[Method] = [
     DataParallel(inner_steps=3),

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import torch
 
-import stops
 from gossamer import cli
 from gossamer.errors import Interrupted
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
@@ -22,6 +21,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed
+from harnesses import stops
 from harnesses.accounts import AccountedDiLoCo
 
 H, M, ROUNDS = 4, 4, 7

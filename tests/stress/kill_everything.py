@@ -27,8 +27,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
 
-from kills import Death, Kills, draw_death
-from processes import Cluster, Forge, forge_in
+from harnesses.kills import Death, Kills, draw_death
+from harnesses.processes import Cluster, Forge, forge_in
 
 LIVES_OF_A_RUN = 25  # then a new one begins: its first rounds are a case of their own
 

@@ -66,9 +66,9 @@ def launched(
 def work(method: str) -> None:
     """Be one process of a site."""
     import torch.distributed as dist
-    from site_programs import train
 
     from gossamer.methods import build_method
+    from harnesses.site_programs import train
 
     size, rank = (int(os.environ.get(name, n)) for name, n in (("WORLD_SIZE", 1), ("RANK", 0)))
     worker = int(os.environ["GOSSAMER_WORKER"])
@@ -121,7 +121,7 @@ def main() -> None:
     if given.work:
         work(method)
         return
-    from ray_nodes import three_nodes
+    from harnesses.ray_nodes import three_nodes
 
     with tempfile.TemporaryDirectory() as path, three_nodes() as environment:
         environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}

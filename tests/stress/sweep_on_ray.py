@@ -32,9 +32,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--rounds", type=int, default=2, help="of each run")
     given = parser.parse_args()
-    from ray_nodes import HOSTS, kill_node, three_nodes
-
     from gossamer.report.comparison import Comparison
+    from harnesses.ray_nodes import HOSTS, kill_node, three_nodes
 
     command = [sys.executable, "-m", "gossamer", *SWEEP, "--set", f"train.rounds={given.rounds}"]
     with tempfile.TemporaryDirectory() as place:

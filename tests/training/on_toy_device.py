@@ -18,8 +18,6 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 import torch.nn.functional as F
-from test_coordinator import running
-from test_join import coordinator
 from torch import Tensor, nn
 
 import gossamer as gm
@@ -50,6 +48,8 @@ from gossamer.training.batches import each_tensor, moved
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import torch_stream
+from harnesses.coordinators import running
+from harnesses.joining import coordinator
 from toy_device import Module, ToyTensor, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])

@@ -1,0 +1,83 @@
+"""Copies at an S3 URL, against moto's server on loopback."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import pytest
+
+from gossamer.cluster.storage import remote
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.checkpoint_folders import complete
+from harnesses.checkpoints import save
+from harnesses.url_copies import copy_now, copy_of
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A client of a new server with the bucket "bucket". No key or setting of the user is read."""
+    from moto.s3.models import s3_backends
+    from moto.server import ThreadedMotoServer
+
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
+        monkeypatch.setenv(name, str(tmp_path / "none"))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
+    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server.start()
+    endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
+    options = {"endpoint_url": endpoint, "key": "dummy", "secret": "dummy"}
+    monkeypatch.setitem(fsspec.config.conf, "s3", options)
+    client = fsspec.filesystem("s3", skip_instance_cache=True, use_listings_cache=False)
+    client.mkdir("bucket")
+    yield client
+    server.stop()
+    for bucket in list(s3_backends["123456789012"]["aws"].buckets.values()):
+        for upload in bucket.multiparts.values():
+            upload.dispose()
+    s3_backends["123456789012"]["aws"].reset()
+
+
+def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(s3: Any, tmp_path: Path) -> None:
+    told: list[str] = []
+    s3.pipe("bucket/run/round-000002/worker.safetensors", b"its state.json never came")
+    for key in ("run/round-000002/more.safetensors", "run-of-another/file"):
+        s3.call_s3("create_multipart_upload", Bucket="bucket", Key=key)
+    for rounds in (3, 4, 5):
+        save(tmp_path / "here", rounds)
+        copy_now(copy_of(tmp_path / "here", "s3://bucket/run", told))
+    assert s3.ls("bucket/run") == ["bucket/run/round-000004", "bucket/run/round-000005"]
+    uploads = s3.list_multipart_uploads("bucket")
+    assert [upload["Key"] for upload in uploads] == ["run-of-another/file"]
+    copy_of(tmp_path / "new", "s3://bucket/run", told).bring_back(is_needed=True)
+    assert list(complete(tmp_path / "new")) == [5] and told == []
+
+
+@pytest.mark.parametrize("url", ["s3://bukcet/run", "s3://bukcet"])
+def test_a_mistyped_bucket_is_refused_and_not_created(s3: Any, tmp_path: Path, url: str) -> None:
+    told: list[str] = []
+    copy_of(tmp_path, "s3://bucket/new", told).bring_back(is_needed=True)
+    copy = copy_of(tmp_path, url, told)
+    with pytest.raises(ConfigError, match="there is no bucket 'bukcet'"):
+        copy.bring_back(is_needed=False)
+    save(tmp_path, 1)
+    copy_now(copy)
+    assert s3.ls("") == ["bucket"] and len(told) == 1
+
+
+def test_a_refused_request_is_not_taken_for_an_empty_bucket(
+    s3: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save(tmp_path / "here", 1)
+    copy_now(copy_of(tmp_path / "here", "s3://bucket/run", []))
+    with monkeypatch.context() as patched:
+        patched.setattr("moto.settings.INITIAL_NO_AUTH_ACTION_COUNT", 0)  # it checks keys now
+        with pytest.raises(CheckpointError, match=r"cannot read s3://bucket/run \(Permission"):
+            copy_of(tmp_path / "new", "s3://bucket/run", []).bring_back(is_needed=True)

@@ -1,0 +1,39 @@
+"""Worker checkpoints of a tiny model whose parameters show their round."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gossamer.cluster.job import Job
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.comm.context import MethodState
+from gossamer.methods import build_method
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.replica import Replica
+from gossamer.training.settings import Training
+from gossamer.utils.checkpoint_folders import LOCK
+
+RUN = "1" * 32
+JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4), Training(workers=2))
+
+
+def trained(rounds: int) -> tuple[Replica, MethodState]:
+    """A replica whose parameters all are the number of its rounds."""
+    engine = JOB.build_engine()
+    _, (replica,) = engine.new_replicas(1)
+    engine.train(replica, 1)
+    replica.parameters.fill_(rounds)
+    state = JOB.method.init(replica)
+    state.rounds_completed = rounds
+    return replica, state
+
+
+def save(root: Path, *rounds: int) -> WorkerCheckpoints:
+    checkpoints = WorkerCheckpoints(root, run_id=RUN)
+    for completed in rounds:
+        checkpoints.save(*trained(completed))
+    return checkpoints
+
+
+def names(root: Path) -> list[str]:
+    return sorted(path.name for path in root.iterdir() if path.name != LOCK)

@@ -1,0 +1,33 @@
+"""Small simulated runs of Decoupled DiLoCo, and sums over their results."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from gossamer.measure.settings import Measure
+from gossamer.methods import Method
+from gossamer.sim.network.links import Network
+from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.settings import Training
+
+QUIET = Measure(every=0)
+FAST = Network(bandwidth="10Gbit/s", latency="1ms")
+
+
+def run(method: Method, *, workers: int = 4, rounds: int = 5, **more: Any) -> SimulationResult:
+    more.setdefault("training", Training(learning_rate=0.02, clip_norm=0))
+    more.setdefault("network", FAST)
+    task = TinyMLP(dtype=torch.float64)
+    return simulate(method=method, task=task, workers=workers, rounds=rounds, measure=QUIET, **more)
+
+
+def total(result: SimulationResult, name: str) -> float:
+    cell = result.summary["records"].get(name, {"count": 0, "mean": 0.0})
+    return float(cell["count"] * cell["mean"])
+
+
+def mean(result: SimulationResult, name: str) -> float:
+    return float(result.summary["records"][name]["mean"])

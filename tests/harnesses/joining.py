@@ -1,0 +1,97 @@
+"""A coordinator in a thread, and workers that join it with `gm.join`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import gossamer as gm
+from gossamer.cluster.coordinator.server import serve
+from gossamer.cluster.job import user_configuration
+from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.methods import Method
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.settings import Training
+
+PATIENCE_S = 240.0
+
+
+@contextmanager
+def coordinator(
+    folder: Path, method: Method, *, workers: int, rounds: int, linger_s: float = 2.0,
+    credentials: Credentials | None = None, **more: Any,
+) -> Iterator[str]:  # fmt: skip
+    """A coordinator in a thread; gives its address."""
+    training = Training(workers=workers, rounds=rounds)
+    configuration = user_configuration(method, training, seed=0, deadline_s=20.0, moments="donor")
+    settings = CoordinatorSettings(
+        store=folder / "run.sqlite",
+        workers=workers,
+        rounds=rounds,
+        deadline=20.0,
+        configuration=configuration,
+        **more,
+    )
+    address: Future[str] = Future()
+    ends: Future[Callable[[], object]] = Future()
+
+    async def work() -> None:
+        stop, loop = asyncio.Event(), asyncio.get_running_loop()
+        ends.set_result(lambda: loop.call_soon_threadsafe(stop.set))
+        await serve(
+            settings, credentials=credentials, stop=stop, on_start=address.set_result,
+            linger_s=linger_s,
+        )  # fmt: skip
+
+    with ThreadPoolExecutor(1) as thread:
+        served = thread.submit(asyncio.run, work())
+        try:
+            yield address.result(PATIENCE_S)
+        finally:
+            if not served.done():
+                ends.result(PATIENCE_S)()
+            served.result(PATIENCE_S)
+
+
+Seen = dict[int, torch.Tensor]
+
+
+def train(
+    run: Any, model: nn.Module, optimizer: torch.optim.Optimizer, goal: Callable[[], float]
+) -> Seen:
+    """TinyMLP's own batches, until `goal` rounds are done; the parameters after each of them."""
+    task, seen = TinyMLP(num_hidden=8), Seen()
+    while not run.over and run.rounds_completed < goal():
+        batch = task.train_batch(run.worker, run.steps_completed)
+        optimizer.zero_grad()
+        loss = task.loss(model, batch)
+        loss.backward()
+        optimizer.step()
+        run.step(loss, num_samples=2)
+        vector = nn.utils.parameters_to_vector(model.parameters())
+        seen.setdefault(run.rounds_completed, vector.detach().clone())
+    return seen
+
+
+def own_worker(
+    address: str, method: Method, goal: Callable[[], float], *, worker: int, seed: int = 0,
+    learning_rate: float = 0.05, **options: Any,
+) -> tuple[Seen, Any]:  # fmt: skip
+    """One worker from its own initial weights."""
+    torch.manual_seed(seed)
+    model = TinyMLP(num_hidden=8).build()
+    optimizer = torch.optim.SGD(model.parameters(), lr=learning_rate, momentum=0.9)
+    with gm.join(
+        address, method=method, model=model, optimizer=optimizer, worker=worker, **options
+    ) as run:
+        seen = train(run, model, optimizer, goal)
+        steps = run.steps_completed
+    return seen, steps

@@ -1,0 +1,17 @@
+"""Copies of a worker's folder at a URL, made on demand."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from gossamer.cluster.storage.remote import Home, UrlCopy
+
+
+def copy_of(folder: Path, url: str, told: list[str]) -> UrlCopy:
+    return UrlCopy(Home(folder, url), stem="round-", warn=told.append)
+
+
+def copy_now(copy: UrlCopy) -> None:
+    copy.push()
+    asyncio.run(copy.settle())

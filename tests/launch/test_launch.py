@@ -1,0 +1,730 @@
+"""`gossamer launch` and its parts: what is added up, who is started again, whole runs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from rich.console import Console
+from torch import nn
+
+from gossamer import cli
+from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.export import export_averaged, worker_folder
+from gossamer.cluster.job import Job
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.results import write_final
+from gossamer.cluster.storage.totals import RoundTotals
+from gossamer.comm.context import MethodState
+from gossamer.commands.init import KINDS
+from gossamer.commands.launch import _as_launched
+from gossamer.commands.processes import _coordinated, prepare_process, run_process
+from gossamer.deployment import job_of, line_of
+from gossamer.errors import ConfigError, Interrupted
+from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
+from gossamer.launch.supervisor import Supervisor, describe_exit, parse_event, start_here
+from gossamer.membership.protocol import Status, WorkerStatus
+from gossamer.methods import build_method
+from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
+from gossamer.recipe.runtime_support import unplayed
+from gossamer.recipe.validation import prepare
+from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.run_folder import RunFolder
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.settings import Training
+from harnesses.launching import PATIENCE_S, wait_for
+
+
+def recipe_of(**sections: Any) -> Recipe:
+    tables = {
+        "task": {"model": "llama-nano", "eval_sequences": 4, "probe_sequences": 1},
+        "train": {"workers": 2, "rounds": 2, "batch_size": 1, "sequence_length": 16},
+        "method": {"name": "diloco", "inner_steps": 2},
+        "run": {"world": "cluster"},
+    }
+    for name, values in sections.items():
+        tables[name] = {**tables.get(name, {}), **values}
+    return build_recipe(tables, base=Path.cwd())
+
+
+# ------------------------------------------------------------------------------------- recipes
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"coordinator": "nowhere"}, r"^cluster: an address is HOST:PORT"),
+        ({"listen": "127.0.0.1:99999"}, r"^cluster: an address is HOST:PORT"),
+        ({"restart": 3}, r"^cluster.restart: unknown setting; did you mean 'cluster.restarts'"),
+        ({"min_workers": 0}, r"^cluster.min_workers: .*got 0"),
+    ],
+)
+def test_each_mistake_in_the_cluster_section_is_named(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        recipe_of(cluster=values)
+
+
+REFUSED: dict[str, dict[str, Any]] = {
+    "network.failure_probability": {"network": {"failure_probability": 0.1}},
+    "network.failure_unit": {"network": {"failure_unit": "step"}},
+    "network.corruption_probability": {"network": {"corruption_probability": 0.1}},
+    "faults": {"faults": {"crashes": [{"worker": 0, "start": "1s"}]}},
+    "measure.inner_consensus": {"measure": {"inner_consensus": True}},
+    "run.numerics": {"run": {"numerics": "none"}},
+    "run.batched": {"run": {"batched": True}},
+}
+UNPLAYED: dict[str, dict[str, Any]] = {
+    "network.upload": {"network": {"upload": "8Mbit/s"}},
+    "network.download": {"network": {"download": "8Mbit/s"}},
+    "network.workers": {"network": {"workers": [{"worker": 0, "latency": "1s"}]}},
+    "network.pairs": {"network": {"pairs": [{"source": 0, "destination": 1, "latency": 1.0}]}},
+    "timing.parameters": {"timing": {"parameters": "1B"}},
+    "timing.payload_dtype": {"timing": {"payload_dtype": "bf16"}},
+    "timing.speeds": {"timing": {"speeds": [1.0, 2.0]}},
+    "timing.jitter": {"timing": {"jitter": 0.1}},
+    "timing.stall_probability": {"timing": {"stall_probability": 0.1}},
+    "timing.stall_time": {"timing": {"stall_time": "2s"}},
+}
+PLAYED: dict[str, dict[str, Any]] = {
+    "network.bandwidth": {"network": {"bandwidth": "50Mbit/s"}},
+    "network.latency": {"network": {"latency": "30ms"}},
+    "timing.step_time": {"timing": {"step_time": "3s"}},
+}
+HEEDED = {
+    "network": {"deadline", "keepalive"},
+    "timing": set(),
+    "measure": {"every", "workers", "samples"},
+    "run": {"world", "play", "checkpoint_every", "threads", "tape", "track"},
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_what_only_the_simulator_does_is_refused(name: str) -> None:
+    recipe = recipe_of(**REFUSED[name])
+    shown = r"\[faults\]" if name == "faults" else name
+    with pytest.raises(ConfigError, match=f"^{shown} is for simulations"):
+        prepare(recipe)
+    prepare(recipe.model_copy(update={"run": RunSettings()}))
+
+
+@pytest.mark.parametrize("name", [*UNPLAYED, *PLAYED])
+def test_modelled_machines_are_told_of_and_played_if_asked(name: str) -> None:
+    sections = {**UNPLAYED, **PLAYED}[name]
+    recipe = recipe_of(**sections)
+    prepare(recipe)
+    assert f"ignores {name} (run.play" in (unplayed(recipe) or "")
+    played = recipe_of(**sections, run={"play": True})
+    assert unplayed(played) is None
+    if name in PLAYED:
+        prepare(played)
+    else:
+        with pytest.raises(ConfigError, match=f"^run.play = true cannot imitate {name} between"):
+            prepare(played)
+
+
+def test_every_setting_of_the_simulated_world_is_heeded_refused_or_told_of() -> None:
+    """A new one belongs in one of the lists above."""
+    for section, heeded in HEEDED.items():
+        fields = set(type(getattr(recipe_of(), section)).model_fields)
+        others = (key.split(".") for key in [*REFUSED, *UNPLAYED, *PLAYED] if "." in key)
+        assert fields == heeded | {key for name, key in others if name == section}, section
+    run = {"checkpoint_every": 3, "threads": 2, "tape": False, "track": "tensorboard"}
+    prepare(recipe_of(run=run))
+
+
+def test_all_that_cannot_be_done_is_named_at_once() -> None:
+    recipe = recipe_of(network={"failure_probability": 0.1}, measure={"inner_consensus": True})
+    words = r"^network.failure_probability and measure.inner_consensus are for simulations"
+    with pytest.raises(ConfigError, match=words):
+        prepare(recipe)
+
+
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        ({"cluster": {"start_timeout": "5s"}}, r"^cluster.start_timeout: 5 s would be ignored"),
+        (
+            {"method": {"name": "data_parallel"}, "faults": {"rejoin_moments": "keep"}},
+            r"^faults.rejoin_moments: 'keep' would be ignored, as with data_parallel",
+        ),
+    ],
+)
+def test_what_another_setting_makes_void_is_refused(sections: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        prepare(recipe_of(**sections))
+
+
+@pytest.mark.parametrize(
+    ("saved", "measured", "every"), [(None, 4, 1), (0, 4, 4), (3, 4, 1), (10, 5, 5), (0, 0, 0)]
+)
+def test_each_measured_round_leaves_a_checkpoint(
+    saved: int | None, measured: int, every: int
+) -> None:
+    recipe = _as_launched(recipe_of(run={"checkpoint_every": saved}, measure={"every": measured}))
+    assert job_of(recipe).checkpoint_every == every
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_processes_are_started_one_by_one_with_any_new_recipe(
+    folder: Path, kind: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """They cannot measure, and the coordinator says so."""
+    assert command("init", "new", "--kind", kind) == 0
+    prepare_process(folder / "new.toml", [], out=folder / "runs")
+    _coordinated(folder / "new.toml", None, None, None, [])
+    assert "this run is not evaluated: [measure] and run.track need" in capsys.readouterr().err
+
+
+def test_a_coordinator_without_a_recipe_is_told_nothing_that_it_would_ignore() -> None:
+    command = ["coordinator", "--method", "diloco", "--workers", "2", "--rounds", "1"]
+    with pytest.raises(ConfigError, match=r"^--set train.learning_rate: would be ignored"):
+        cli.app([*command, "--set", "train.learning_rate=1"], standalone_mode=False)
+
+
+def test_the_job_of_a_recipe() -> None:
+    recipe = recipe_of(
+        network={"deadline": "9s", "keepalive": "2s"}, timing={"step_time": "3s"},
+        run={"play": True, "checkpoint_every": 4}, faults={"rejoin_moments": "reset"},
+    )  # fmt: skip
+    job = job_of(recipe)
+    assert (job.deadline_s, job.step_time_s, job.checkpoint_every) == (9.0, 3.0, 4)
+    assert job.moments == "reset"
+    process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
+    assert process._limits().keepalive == job.configuration["keepalive_s"] == 2.0
+    assert job_of(recipe_of()).deadline_s == 120.0
+    assert job_of(recipe_of()).step_time_s == 0.0
+
+
+def test_data_of_ones_own_is_known_by_its_content(tmp_path: Path) -> None:
+    """The file may lie elsewhere on each machine; another text is another run."""
+    configurations = []
+    for name, text in (("a", "one "), ("b", "one "), ("c", "two ")):
+        (tmp_path / name).write_text(text * 500)
+        data = str(tmp_path / name)
+        configurations.append(job_of(recipe_of(task={"data": data})).configuration)
+    assert configurations[0] == configurations[1] != configurations[2]
+
+
+def test_the_shipped_recipe_is_a_cluster_run() -> None:
+    recipe = load_recipe(Path("cluster"))
+    assert recipe.run.world == "cluster" and line_of(recipe, None) == (12.5e6, 0.015)
+    assert line_of(recipe, "8Mbit/s") == (1e6, 0.015)
+    prepare(recipe)
+
+
+# ---------------------------------------------------------------------------------------- book
+
+
+def told(rounds: int, loss: float | None, **sums: Any) -> dict[str, Any]:
+    return {"round": rounds, "loss": loss, **totals(**sums)}
+
+
+def totals(*, samples: int, train_s: float, time_s: float, sent: int) -> dict[str, Any]:
+    return {
+        "samples": samples, "time_s": time_s, "train_time_s": train_s, "failed_transfers": 1,
+        "bytes_by_kind": {"outer": sent}, "records": {"retries": {"count": 1, "mean": 2.0}},
+    }  # fmt: skip
+
+
+def test_a_round_is_told_when_all_who_take_part_have_done_it() -> None:
+    book = RoundTotals(2)
+    for worker in range(2):
+        book.started(worker)
+    book.boundary(0, told(0, None, samples=0, train_s=0, time_s=0, sent=0), 5)
+    book.boundary(0, told(1, 4.0, samples=8, train_s=1, time_s=2, sent=10), 7)
+    assert book.complete([0, 1], 7) == []
+    book.boundary(1, told(1, 2.0, samples=8, train_s=2, time_s=2, sent=30), 8)
+    (event,) = book.complete([0, 1], 8)
+    assert event["round"] == 1 and event["train_loss"] == 3.0 and event["workers"] == 2
+    assert event["time_s"] == 3.0  # since the first boundary
+    assert event["utilization"] == 3 / 4 and event["bytes_sent_total"] == 40
+    assert book.complete([0, 1], 9) == []
+    # Worker 1 is lost: the others' rounds are complete without it.
+    book.boundary(0, told(2, 1.0, samples=16, train_s=2, time_s=4, sent=20), 9)
+    (event,) = book.complete([0], 9)
+    assert event["round"] == 2 and event["train_loss"] == 1.0 and event["workers"] == 1
+
+
+def test_what_a_process_has_done_counts_when_another_follows_it_and_in_the_next_session() -> None:
+    book = RoundTotals(1)
+    for samples in (8, 16):  # two processes, each counting from zero
+        book.started(0)
+        fields = totals(samples=samples, train_s=1, time_s=2, sent=10)
+        book.boundary(0, {"round": 1, "loss": 1.0, **fields}, 1.0)
+    (event,) = book.complete([0], 4.0)
+    assert event["totals"]["samples"] == 24 and event["time_s"] == 3.0
+    later = RoundTotals(1, json.loads(json.dumps(event)))
+    later.started(0)
+    fields = totals(samples=8, train_s=2, time_s=2, sent=10)
+    later.boundary(0, {"round": 2, "loss": 1.0, **fields}, 100.0)
+    summary = later.summary()
+    assert summary["samples"] == 32 and summary["bytes_sent_total"] == 30
+    assert summary["time_s"] == 3.0 and summary["train_time_s"] == 4.0
+    assert summary["utilization"] == 4 / 6 and summary["failed_transfers"] == 3
+    assert summary["records"] == {"retries": {"count": 3, "mean": 2.0}}
+    assert later.complete([0], 100.0)[0]["round"] == 2
+
+
+# ---------------------------------------------------------------------------------- supervision
+
+
+class FakeProcess:
+    """A process that ends when the test says so, or when it is stopped or killed."""
+
+    place = "nowhere"
+
+    def __init__(self, code: int | None, *, stops: bool = True) -> None:
+        self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._stops = stops
+        if code is not None:
+            self._code.set_result(code)
+
+    def _end(self, code: int) -> None:
+        if not self._code.done():
+            self._code.set_result(code)
+
+    async def wait(self) -> int:
+        return await self._code
+
+    def stop(self) -> None:
+        if self._stops:
+            self._end(130)
+
+    def kill(self) -> None:
+        self._end(-9)
+
+    def last_words(self) -> str:
+        return "error: last words"
+
+
+class FakeStarter:
+    """Each worker's processes end with these codes, one after the other; None: they live on."""
+
+    def __init__(self, codes: dict[int, list[int | None]], *, stops: bool = True) -> None:
+        self.codes, self.stops = codes, stops
+        self.started: list[int] = []
+
+    async def start(self, worker: int, tell: Any) -> FakeProcess:
+        self.started.append(worker)
+        return FakeProcess(self.codes[worker].pop(0), stops=self.stops)
+
+
+Told = list[tuple[int, str, dict[str, Any]]]
+
+
+def supervise(
+    codes: dict[int, list[int | None]], *, restarts: int = 3, stops: bool = True
+) -> tuple[Supervisor, FakeStarter, Told]:
+    told: Told = []
+    starter = FakeStarter(codes, stops=stops)
+    supervisor = Supervisor(
+        starter.start, list(codes), restarts=restarts, pauses_s=(0.001, 0.002),
+        tell=lambda worker, kind, fields: told.append((worker, kind, fields)),
+    )  # fmt: skip
+    return supervisor, starter, told
+
+
+async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    recipe = recipe_of()
+    folder = RunFolder.create(tmp_path / "run", recipe)
+    places = SimpleNamespace(listen="127.0.0.1:0")
+    session = RecipeSession(LaunchPlan(recipe, job_of(recipe), folder), places, ClusterView(""))
+    session._supervisor, _, _ = supervise({0: [0], 1: [None]}, stops=False)
+    coordinator = session._coordinator = Coordinator(session._settings)
+    await coordinator.start()
+    coordinator.membership.seats[1].cause = "hang"
+    coordinator.ended.set()
+    monkeypatch.setattr("gossamer.launch.session.REFRESH_S", 0.01)
+    await session._supervise()
+    await coordinator.close(0.0)
+    folder.close()
+    assert "worker 1 is killed, as it hangs" in capsys.readouterr().err
+
+
+def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python would wait for that thread at its exit."""
+
+    async def run() -> None:
+        raise Interrupted("stopped")
+
+    monkeypatch.setattr("os._exit", sys.exit)
+    process = SimpleNamespace(run=run, hangs=lambda: True, summary=None)
+    with pytest.raises(SystemExit, match="130"):
+        run_process(process, "", tied=False, json=False)
+
+
+async def test_who_dies_is_started_again_until_it_has_finished() -> None:
+    supervisor, starter, told = supervise({0: [0], 1: [-9, 3, 0]})
+    await supervisor.run()
+    assert sorted(starter.started) == [0, 1, 1, 1]
+    died = [fields for worker, kind, fields in told if kind == "died"]
+    assert [d["exit"] for d in died] == ["killed by SIGKILL", "exit code 3"]
+    assert ["memory runs out" in d["last_words"] for d in died] == [True, False]
+    assert [d["restarts_left"] for d in died] == [2, 1]
+    assert [d["pause_s"] for d in died] == [0.001, 0.002]
+    assert {w: life.state for w, life in supervisor.lives.items()} == dict.fromkeys(
+        (0, 1), "finished"
+    )
+
+
+async def test_restarts_are_bounded() -> None:
+    supervisor, starter, told = supervise({0: [0], 1: [3, 3, 3]}, restarts=2)
+    await supervisor.run()
+    assert starter.started.count(1) == 3
+    assert told[-1][:2] == (1, "given_up")
+    assert supervisor.lives[1].state == "given up"
+
+
+async def test_who_is_refused_is_not_started_again_and_ends_the_others() -> None:
+    supervisor, starter, _ = supervise({0: [None], 1: [2]})
+    with pytest.raises(ConfigError, match=r"^worker 1: last words$"):
+        await supervisor.run()
+    assert sorted(starter.started) == [0, 1]
+
+
+@pytest.mark.parametrize(("stops", "late"), [(True, []), (False, [0, 1])])
+async def test_stopping_asks_first_and_kills_who_is_late(stops: bool, late: list[int]) -> None:
+    supervisor, starter, _ = supervise({0: [None], 1: [None]}, stops=stops)
+    running = asyncio.create_task(supervisor.run())
+    while len(starter.started) < 2:
+        await asyncio.sleep(0)
+    assert await supervisor.stop(0.05) == late
+    await asyncio.wait_for(running, PATIENCE_S)
+    assert sorted(starter.started) == [0, 1]
+
+
+async def test_who_is_being_started_when_all_are_stopped_is_stopped_too() -> None:
+    supervisor, starter, _ = supervise({0: [None]})
+    begins, is_there, start = asyncio.Event(), asyncio.Event(), starter.start
+
+    async def start_slowly(worker: int, tell: Any) -> FakeProcess:
+        begins.set()
+        await is_there.wait()
+        return await start(worker, tell)
+
+    supervisor._starter = start_slowly
+    running = asyncio.create_task(supervisor.run())
+    await begins.wait()
+    assert await supervisor.stop(0.05) == []
+    is_there.set()
+    await asyncio.wait_for(running, PATIENCE_S)
+
+
+def test_exits_and_events_are_read() -> None:
+    assert describe_exit(-15) == "killed by SIGTERM" and describe_exit(3) == "exit code 3"
+    assert parse_event(b'{"kind": "end", "a": 1}\n') == ("end", {"a": 1})
+    for line in (b"hello\n", b"[1]\n", b'{"a": 1}\n', b"\xff\n"):
+        assert parse_event(line) is None
+
+
+CHILD = """
+import json, sys
+print("not an event")
+print(json.dumps({"kind": "boundary", "round": 1}), flush=True)
+print("oh no", file=sys.stderr)
+sys.exit(int(sys.argv[1]))
+"""
+
+
+@dataclass(frozen=True)
+class Script:
+    """A program of Python's."""
+
+    log: Path
+    text: str
+    is_own: ClassVar[bool] = False
+
+    def command(self, host: str | None) -> list[str]:
+        return [sys.executable, "-c", self.text, "3"]
+
+    def variables(self, host: str | None) -> dict[str, str]:
+        return {}
+
+
+class OwnScript(Script):
+    is_own = True
+
+
+async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Path) -> None:
+    told: Told = []
+
+    log = tmp_path / "worker-004" / "log.txt"
+    process = await start_here(
+        lambda worker: Script(log, CHILD), 4, lambda *event: told.append(event)
+    )
+    assert await process.wait() == 3
+    assert process.last_words() == "oh no"
+    assert told == [(4, "boundary", {"round": 1})]
+    assert (tmp_path / "worker-004" / "log.txt").read_text() == "oh no\n"
+
+
+async def test_the_log_of_a_killed_process_is_not_given_as_the_cause(tmp_path: Path) -> None:
+    text = "import os; os.write(2, b'loading data'); os.kill(os.getpid(), 9)"
+    process = await start_here(lambda worker: Script(tmp_path / "log", text), 0, lambda *_: None)
+    assert await process.wait() == -signal.SIGKILL
+    assert (tmp_path / "log").read_text() == "loading data"
+    assert process.last_words() == ""
+
+
+async def test_all_that_a_users_program_says_is_told_as_a_terminal_shows_it(tmp_path: Path) -> None:
+    told: Told = []
+    says = r"""
+import sys
+print("x" * 200_000 + '\n{"kind": "end"}')
+print("1%\r2%\r3%", end="\r\n", flush=True)
+print("the end", end="", file=sys.stderr)
+"""
+
+    process = await start_here(
+        lambda worker: OwnScript(tmp_path / "log", says), 1, lambda *event: told.append(event)
+    )
+    assert await process.wait() == 0
+    assert process.last_words() == "the end"
+    lines = [fields["line"] for worker, kind, fields in told if (worker, kind) == (1, "says")]
+    assert lines == ["x" * 200_000, '{"kind": "end"}', "3%", "the end"]
+    assert (tmp_path / "log").read_text().splitlines() == lines
+
+
+# ------------------------------------------------------------------------------ view and export
+
+
+def status(**worker: Any) -> dict[str, Any]:
+    row = {
+        "worker": 0, "role": "worker", "address": "127.0.0.1:1", "alive": True, "phase": "running",
+        "incarnation": 1, "round": 4, "rounds_completed": 4, "progress_age_s": 0.5, "loss": 2.5,
+        "utilization": 0.75, "blocked_s": 61.0, "bytes_sent": 3_000_000,
+        "donor": None, "joiners": (), "why": "",
+    }  # fmt: skip
+    whole = Status(
+        run_id="0" * 32, phase="running", note="waiting for the others", num_workers=2,
+        num_rounds=8, round=4, epoch=1, members=(0,), deadline_s=20.0, keepalive_s=3.5,
+        workers=(WorkerStatus(**{**row, **worker}),),
+    )  # fmt: skip
+    return whole.model_dump(mode="json")
+
+
+def rendered(status: dict[str, Any], states: dict[int, str]) -> str:
+    console = Console(width=120, record=True, file=open("/dev/null", "w"))  # noqa: SIM115, PTH123
+    with console.file:
+        console.print(ClusterView("diloco", console).render(status, states, time_s=10.0))
+        return console.export_text()
+
+
+def test_the_view_shows_who_is_there_and_how_far() -> None:
+    text = rendered(status(), {})
+    assert "4 of 8 rounds, about 10 s left" in text and "waiting for the others" in text
+    row = next(line for line in text.splitlines() if line.startswith("0"))
+    assert row.split() == ["0", "running", "yes", "4", "2.500", "75%", "1.0", "min", "3", "MB"]
+    assert "starting" in text.splitlines()[-1]  # worker 1 has not joined yet
+
+
+def test_the_view_says_what_is_the_matter() -> None:
+    lost = status(alive=False, phase="lost", why="no progress for 20 s")
+    assert "no progress for 20 s" in rendered(lost, {})
+    assert "pausing" in rendered(lost, {0: "pausing"})
+    assert "takes the state of worker 1" in rendered(status(phase="joining", donor=1), {})
+    assert "gives its state to 1" in rendered(status(joiners=(1,)), {})
+
+
+def test_the_view_says_who_waits_for_whom() -> None:
+    assert "waits for 1, 3" in rendered(status(waits_for=(1, 3)), {})
+    assert "waits for 1, which it cannot reach" in rendered(
+        status(waits_for=(1,), unreached=(1,)), {}
+    )
+
+
+def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
+    text = rendered(status(retries=1, failed_exchanges=7), {})
+    assert "worker 0: 1 repeated average, 7 failed exchanges" in text
+
+
+def test_a_round_as_a_line() -> None:
+    event = {"round": 2, "train_loss": None, "workers": 3, "utilization": 0.5,
+             "bytes_sent_total": 1e6, "time_s": 60.0}  # fmt: skip
+    assert round_line(event, 8) == "round 2/8 · 3 workers · 50.0% utilised · 1 MB sent · 1.0 min"
+    assert " · 1 worker · " in round_line({**event, "workers": 1}, 8)
+
+
+class Pretrained(nn.Linear):
+    """A model of Hugging Face's kind."""
+
+    def save_pretrained(self, save_directory: str) -> None:
+        torch.save(self.weight.detach(), Path(save_directory) / "weights.pt")
+
+
+class PretrainedTask(TinyMLP):
+    def build(self) -> nn.Module:
+        return Pretrained(2, 1, bias=False)
+
+
+def test_a_run_that_goes_on_gives_the_model_of_the_newest_round_that_all_have(
+    tmp_path: Path,
+) -> None:
+    job = Job(build_method("diloco", {}), PretrainedTask(), Training(workers=2, rounds=9))
+    _, replicas = job.build_engine().new_replicas(2)
+    with pytest.raises(ConfigError, match="copy their folders to it"):
+        export_averaged(tmp_path, job, tmp_path / "model")
+    for worker, replica in enumerate(replicas):
+        checkpoints = WorkerCheckpoints(worker_folder(tmp_path, worker))
+        for completed in range(1, 4 + worker):
+            replica.parameters.fill_(float(completed))
+            checkpoints.save(replica, MethodState(rounds_completed=completed))
+        checkpoints.release()
+    out = export_averaged(tmp_path, job, tmp_path / "model")
+    assert torch.equal(torch.load(out / "weights.pt"), torch.full((1, 2), 3.0))
+
+
+@pytest.mark.parametrize(("task", "file"), [(TinyMLP(), "model.safetensors"),
+                                            (PretrainedTask(), "weights.pt")])  # fmt: skip
+def test_the_averaged_model_is_exported(tmp_path: Path, task: TinyMLP, file: str) -> None:
+    job = Job(build_method("diloco", {}), task, Training(workers=2, rounds=1))
+    engine = job.build_engine()
+    _, replicas = engine.new_replicas(2)
+    for worker, replica in enumerate(replicas):
+        replica.parameters.fill_(float(worker))
+        write_final(tmp_path / f"worker-{worker:03d}", replica)
+    out = export_averaged(tmp_path, job, tmp_path / "model")
+    assert [path.name for path in out.iterdir()] == [file]
+    if file == "weights.pt":
+        assert torch.equal(torch.load(out / file), torch.full((1, 2), 0.5))
+    with pytest.raises(ConfigError, match="nothing is overwritten"):
+        export_averaged(tmp_path, job, out)
+
+
+# ----------------------------------------------------------------------------------- whole runs
+
+
+SAME = (
+    *("parameters_sha256", "train_loss", "eval_loss", "eval_perplexity", "js_distance"),
+    *("consensus_l2", "tokens", "bytes_sent", "bytes_sent_total", "bytes_by_kind"),
+    *("failed_transfers", "retries", "failed_exchanges", "seed", "workers", "rounds", "parameters"),
+)
+
+
+def command(*arguments: str) -> int:
+    return cli.run(list(arguments))
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_leaves_what_the_simulated_one_does(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Of a recipe for the simulator, whose machines are told of and not played."""
+    recipe = ["r.toml", "--set", "run.world=sim", "--set", "timing.step_time=1h"]
+    assert command("launch", *recipe, "--out", "real", "--json") == 0
+    told = capsys.readouterr()
+    assert "as fast as the machines and links allow, and ignores timing.step_time" in told.err
+    summary = json.loads(told.out)
+    assert "round 3/3" in told.err
+    assert command("train", *recipe, "--out", "sim") == 0
+    simulated = RunFolder(folder / "sim").summary()
+    for key in SAME:
+        assert summary[key] == simulated[key], key
+    assert set(simulated) - set(summary) == {"consensus_l2_inner"}
+    assert summary["world"] == "cluster" and 0 < summary["utilization"] < 1
+    real = RunFolder(folder / "real")
+    assert real.summary() == summary
+    assert torch.equal(real.worker_parameters(), RunFolder(folder / "sim").worker_parameters())
+    losses = [event["train_loss"] for event in real.events("round")]
+    assert losses == [e["train_loss"] for e in RunFolder(folder / "sim").events("round")]
+    assert [e["eval_loss"] for e in real.events("measure")][-1] == summary["eval_loss"]
+    assert command("report", "real") == 0
+    assert command("sample", "real", "--length", "5") == 0
+    capsys.readouterr()
+    assert command("replay", "real", "--json") == 0
+    replayed = json.loads(capsys.readouterr().out)
+    assert [worker["equal"] for worker in replayed["workers"]] == [True, True]
+    assert replayed["eval_loss"] == summary["eval_loss"] and replayed["faults"] == []
+    assert command("launch", "--resume", "real") == 2
+    assert "has finished" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_that_diverged_exits_with_3(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert command("launch", "r.toml", "--set", "method.outer_learning_rate=50") == 3
+    assert "the run has diverged: its" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> None:
+    log = folder / "log"
+    changes = ["train.rounds=9999", "run.checkpoint_every=5000", "measure.every=0"]
+    changes += ["method.inner_steps=30"]  # so that both signals come within a round
+    arguments = ["launch", "r.toml", "--out", "run", *(f"--set={change}" for change in changes)]
+    with log.open("w") as file:
+        launcher = subprocess.Popen([sys.executable, "-m", "gossamer", *arguments], stderr=file)
+    try:
+        wait_for(log, lambda text: "round 2/" in text, launcher)
+        started = RunFolder(folder / "run").events("started")
+        launcher.terminate()
+        wait_for(log, lambda text: "stopping" in text, SimpleNamespace(poll=lambda: None))
+        pids = [event["place"].removeprefix("process ") for event in started]
+        subprocess.run(["kill", *pids], check=False)  # as systemd does, beside the launcher's
+        assert launcher.wait(PATIENCE_S) == 130
+    finally:
+        launcher.kill()
+    assert log.read_text().endswith("continue with: gossamer launch --resume run\n")
+    saved = max(int(path.name[6:]) for path in folder.glob("run/worker-*/round-*"))
+    assert saved >= RunFolder(folder / "run").events("round")[-1]["round"] >= 2
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: Path) -> None:
+    log = folder / "log"
+    arguments = [
+        "launch",
+        "r.toml",
+        "--out",
+        "run",
+        "--set",
+        "train.rounds=1000",
+        "--set",
+        "measure.every=0",
+    ]
+    with log.open("w") as file:
+        launcher = subprocess.Popen(
+            [sys.executable, "-m", "gossamer", *arguments], stderr=file, stdout=file
+        )
+    try:
+        wait_for(log, lambda text: "round 2/" in text, launcher)
+        events = [json.loads(x) for x in (folder / "run/metrics.jsonl").read_text().splitlines()]
+        place = next(e["place"] for e in events if e["kind"] == "started" and e["worker"] == 1)
+        subprocess.run(["kill", "-9", place.removeprefix("process ")], check=True)
+        wait_for(log, lambda text: "worker 1 takes part from round" in text, launcher)
+        launcher.send_signal(signal.SIGHUP)  # as where its terminal is closed
+        code = launcher.wait(PATIENCE_S)
+    finally:
+        launcher.kill()
+    text = log.read_text()
+    assert code == 130, text
+    assert "worker 1 has died (killed by SIGKILL)" in text
+    assert text.splitlines()[-1].endswith("continue with: gossamer launch --resume run")
+    stopped_at = RunFolder(folder / "run").events("round")[-1]["round"]
+    rounds = max(int(p.name[6:]) for p in (folder / "run/worker-000").glob("round-*"))
+    assert rounds >= stopped_at
+    assert command("launch", "--resume", "run", "--rounds", str(rounds - 1)) == 2
+    assert command("launch", "--resume", "run", "--workers", "3", "--rounds", str(rounds + 6)) == 0
+    run = RunFolder(folder / "run")
+    summary = run.summary()
+    assert summary["workers"] == 3 and summary["rounds"] == rounds + 6
+    told = [event["round"] for event in run.events("round")]
+    assert told == list(range(1, rounds + 7))  # each round once, over both sessions
+    assert run.worker_parameters().shape[0] in (2, 3)  # the third may have come too late
+    assert command("replay", "run", "--out", "again") == 0  # both sessions, and the kill
+    again = RunFolder(folder / "again").worker_parameters()
+    assert torch.equal(again, run.worker_parameters())

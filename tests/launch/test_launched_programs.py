@@ -1,0 +1,287 @@
+"""`gossamer launch ... -- PROGRAM`: programs of the user's own that join by themselves."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+import gossamer as gm
+from gossamer import cli
+from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.settings import ClusterSettings
+from gossamer.commands.status import _certificates_of
+from gossamer.errors import ConfigError
+from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
+from gossamer.launch.programs import SiteProgram
+from gossamer.launch.resources import Needs, _issued, resources_of
+from gossamer.membership.records import MemberRecord
+from gossamer.recipe.loading import build_recipe
+from gossamer.report.run_folder import RunFolder
+from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
+from harnesses.launching import PATIENCE_S, PROGRAM, wait_for
+
+ASKED = ["--method", "diloco:inner_steps=1", "--workers", "2", "--rounds", "6"]
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_programs_find_their_run_and_go_on_after_a_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    issue(tmp_path / "certs", 2)
+    command = [sys.executable, "-m", "gossamer", "launch", *ASKED, "--out", "run"]
+    command += ["--set", "cluster.certificates=certs"]
+    with (tmp_path / "log").open("w") as file:
+        launcher = subprocess.Popen(
+            [*command, "--", "python", PROGRAM, "3"], stderr=file, stdout=file
+        )
+    try:
+        text = wait_for(tmp_path / "log", lambda text: "round 3/6" in text, launcher)
+        launcher.send_signal(signal.SIGINT)
+        assert launcher.wait(PATIENCE_S) == 130
+    finally:
+        launcher.kill()
+    assert "0 | its node" in text and "1 | its node" in text
+    last = (tmp_path / "log").read_text().splitlines()[-1]
+    assert last.endswith("continue with: gossamer launch --resume run")
+    Path("go").touch()
+    assert cli.run(["launch", "--resume", "run", "--json"]) == 0
+    summary = json.loads(capsys.readouterr().out)
+    assert summary["rounds"] == 6 and summary["workers"] == 2
+    assert "its node" in Path("run/worker-001/log.txt").read_text()
+    assert len(list(Path("run").glob("worker-*/model/*.safetensors"))) == 2
+    assert cli.run(["launch", "--resume", "run"]) == 2
+    assert "has finished" in capsys.readouterr().err
+
+
+UNSAVED = """
+import os, signal, sys, time, torch, gossamer as gm
+number, at = map(int, sys.argv[1:])
+model = torch.nn.Linear(2, 1)
+with gm.join(method=gm.DiLoCo(inner_steps=2), model=model, checkpoint_every=3) as run:
+    while run.step(0.0):
+        if run.steps_completed == at:
+            if not (child := os.fork()):
+                signal.raise_signal(number)
+                os._exit(0)
+            assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -number
+            os.kill(os.getpid(), number)
+            while not run._process._saves_and_ends:
+                time.sleep(0.01)
+open("went on", "w").close()
+"""
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize(
+    ("number", "at", "saved", "end"),
+    [
+        (signal.SIGHUP, 9, 5, "exit code 130"),
+        (signal.SIGTERM, 7, 3, "killed by SIGTERM"),
+        (signal.SIGTERM, 17, 9, ""),
+    ],
+    ids=["unsaved rounds", "nothing to save", "in the last round"],
+)
+def test_a_signal_ends_a_program_without_losing_a_round(
+    tmp_path: Path, number: int, at: int, saved: int, end: str
+) -> None:
+    (tmp_path / "loop.py").write_text(UNSAVED)
+    command = [sys.executable, "-m", "gossamer", "launch", "--method", "diloco:inner_steps=2"]
+    command += ["--workers", "1", "--rounds", "9", "--out", "run", "--restarts", "0", "--"]
+    command += ["python", "loop.py", str(number), str(at)]
+    ended = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=PATIENCE_S
+    )
+    assert max(complete(tmp_path / "run" / "worker-000")) == saved
+    assert end in ended.stderr and not (tmp_path / "went on").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--method", "diloco", "python", "train.py"], r"^--method is for a program .* `--`"),
+        (["--workers", "2", "--", "python"], r"^a program needs --method and --rounds too"),
+        (
+            ["cluster", *ASKED, "--", "python"],
+            r"^give the recipe 'cluster' or a program .* not both",
+        ),
+        (
+            [*ASKED, "--set", "train.batch_size=2", "--", "python"],
+            r"^--set train.batch_size: would",
+        ),
+        (["cluster", "--cpus", "2"], r"^--cpus is for a program; .* run.threads=2"),
+        (
+            [*ASKED, "--gpus", "64", "--", "python"],
+            r"^--gpus 64: 2 workers need 128, .* machine has",
+        ),
+        ([*ASKED, "--", "torchrn"], r"^worker [01]: cannot start 'torchrn' in .*No such file"),
+    ],
+)
+def test_each_mistake_is_named_and_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], message: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match=message):
+        cli.app(["launch", *arguments], standalone_mode=False)
+    assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == []
+
+
+def test_programs_that_die_leave_no_advice_that_cannot_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Nobody can go on without a checkpoint, and nobody forgot to call `gossamer.join`."""
+    monkeypatch.chdir(tmp_path)
+    changed = ["--set", "cluster.restarts=0", "--out", "run"]
+    assert cli.run(["launch", *ASKED, *changed, "--", "false"]) == 3
+    told = capsys.readouterr().err
+    assert "died too often" in told and "gossamer.join" not in told
+    assert "no checkpoint was saved in run" in told and "--resume" not in told
+
+
+def test_going_on_is_refused_before_anything_is_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A run that still goes keeps its coordinator's store, and a typing error is not kept."""
+    monkeypatch.chdir(tmp_path)
+    given = {"words": ("true",), "method": "diloco:inner_steps=1", "workers": 1, "rounds": 2}
+    run = new_run(given, [], Path("run")).folder
+    checkpoint = run / "worker-000/round-000001"
+    checkpoint.mkdir(parents=True)
+    seal(checkpoint, {"schema_version": 1, "run_id": "abc", "generation": 0})
+    store, about = run / "coordinator.sqlite", (run / "program.json").read_text()
+    store.touch()
+    with pytest.raises(ConfigError, match=r"^--set cluster\.restart: would be ignored"):
+        stopped_run(run, {}, ["cluster.restart=5"])
+    lock = FolderLock(run)
+    with pytest.raises(ConfigError, match="another process is writing"):
+        stopped_run(run, {}, ["cluster.restarts=5"])
+    lock.release()
+    assert store.exists() and (run / "program.json").read_text() == about
+    assert stopped_run(run, {}, ["cluster.restarts=5"]).run_id == "abc"
+    assert not store.exists()
+
+
+def test_a_recipe_and_a_program_are_not_resumed_as_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    recipe = build_recipe(
+        {"method": {"name": "diloco"}, "run": {"world": "cluster"}}, base=tmp_path
+    )
+    RunFolder.create(Path("of-recipe"), recipe).close()
+    new_run({"words": ("true",), "method": "diloco", "workers": 1, "rounds": 2}, [], Path("own"))
+    for arguments, message in (
+        (
+            ["--resume", "of-recipe", "--", "true"],
+            "carry out a recipe, .*launch --resume of-recipe",
+        ),
+        (["cluster", "--resume", "own"], "are programs, and have no recipe; leave out 'cluster'"),
+        (["--resume", "nowhere", "--", "true"], "no folder 'nowhere'"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            cli.app(["launch", *arguments], standalone_mode=False)
+
+
+def test_commands_find_the_certificates_of_a_programs_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    issue(tmp_path / "own", 1)
+    given = {"words": ("true",), "method": "diloco", "workers": 1, "rounds": 2}
+    run = new_run(given, ["cluster.certificates=own"], Path("run")).folder
+    assert _certificates_of(run) == tmp_path / "own"
+
+
+def test_a_placement_is_read_as_it_was_written(tmp_path: Path) -> None:
+    placement = WorkerEnvironment("10.0.0.1:7700", 3, "10.0.0.2", tmp_path, tmp_path / "certs")
+    assert WorkerEnvironment.of(placement.variables()) == placement
+    assert WorkerEnvironment.of({}) == WorkerEnvironment()
+    with pytest.raises(ConfigError, match=r"^GOSSAMER_WORKER: an index from 0 on, got 'x'"):
+        WorkerEnvironment.of({"GOSSAMER_WORKER": "x"})
+
+
+def test_a_second_process_in_a_place_is_told_of_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without `site=` it would wait for the place, and the first one for its gradients."""
+    variables = WorkerEnvironment("127.0.0.1:1", 3).variables() | {"RANK": "1", "WORLD_SIZE": "2"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(ConfigError, match=r"2 processes for worker 3: give .*site=GROUP"):
+        gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1))
+
+
+def test_without_a_launcher_an_address_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GOSSAMER_COORDINATOR", raising=False)
+    with pytest.raises(ConfigError, match=r"^address: give .* start this program by `gossamer"):
+        gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1))
+
+
+def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) -> None:
+    """Also for those that join it later."""
+    for workers in (1, 2):
+        folder = _issued(tmp_path / "certs", Needs(workers, syncers=1))
+    for name in ("coordinator", "worker-0", "worker-1", "syncer-0"):
+        Credentials.load(folder, name)
+
+
+def test_programs_that_resume_after_the_last_round_may_write_their_results() -> None:
+    """The run has ended as soon as they have joined; only those without that state are late."""
+    session = Mock(_workers=range(2), _finished=set(), _ended_s=None)
+    session._coordinator.membership.seats = [
+        MemberRecord(0, "worker", phase="running"),
+        MemberRecord(1, "worker"),
+    ]
+    ProgramSession._let_end(session)
+    session._supervisor.end.assert_called_once_with({1})
+
+
+def test_a_stop_waits_for_the_programs_that_have_said_that_they_will_save() -> None:
+    """They say so beforehand: a signal is not handled until a long call of torch has returned."""
+    session = Mock(_saves_at_stop=False, _supervisor=Mock(alive=[0]))
+    for saves in (False, True):
+        seat = MemberRecord(0, "worker", phase="running", figures={"saves_at_signal": saves})
+        session._coordinator.membership = Mock(seats=[seat], overdue={})
+        assert ProgramSession._is_saving(session) == saves
+
+
+def test_each_worker_on_this_machine_has_gpus_of_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+    with resources_of("local", Needs(2, gpus=2), ClusterSettings(), tmp_path) as places:
+        programs = [
+            SiteProgram(
+                ("x",), tmp_path, WorkerEnvironment(), tmp_path / "log", places.devices(worker)
+            )
+            for worker in range(2)
+        ]
+    seen = [program.variables(None)["CUDA_VISIBLE_DEVICES"] for program in programs]
+    assert seen == ["4,5", "6,7"]
+
+    turns = Needs(3, device="auto")  # workers of a recipe, which use one GPU each
+    with resources_of("local", turns, ClusterSettings(), tmp_path) as places:
+        assert [places.devices(place) for place in range(3)] == ["4", "5", "6"]
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_run_that_can_never_begin_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(
+        "import os, sys, gossamer as gm, torch\n"
+        "if os.environ['GOSSAMER_WORKER'] == '1':\n"
+        "    sys.exit('no data on this disk')\n"
+        "with gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1)):\n"
+        "    pass\n"
+    )
+    assert cli.run(["launch", *ASKED, "--restarts", "0", "--", "python", "train.py"]) != 0
+    told = capsys.readouterr().err
+    assert "worker 1 has died too often, and the run cannot continue without it" in told, told
