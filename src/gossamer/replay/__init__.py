@@ -1,1 +1,12 @@
-"""Replays of real runs in one process, bit for bit, from the event tapes of their processes."""
+"""Replays of real runs in one process, bit for bit, from the event tapes of their processes.
+
+A method's result depends on the seed, the data, and the answers of its context, in their order. A
+tape has those answers without the payloads. A replay runs all processes in one virtual loop, and
+each event waits until its sender has computed the payload again.
+
+- `tapes` reads the tapes, and `conductor` runs a replay.
+- `player` runs one process, `replayer` feeds it the taped answers, and `messages` passes payloads.
+- `faults` turns the failures on the tapes into a fault plan for the simulator.
+
+May import `sim`, `cluster` and the layers below them.
+"""

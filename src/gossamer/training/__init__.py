@@ -1,0 +1,9 @@
+"""Training of one model replica, without communication.
+
+- `task`: the protocol that a task implements; `settings`: the recipe's `[train]` section.
+- `layout`, `buffers`, `replica`: a model's state as flat vectors.
+- `engine`: inner steps and evaluation; `batched`: the same for many replicas in one pass.
+- `optimizers`, `devices`, `batches`, `generate`: inner optimizers, devices, batches, text sampling.
+
+May import `errors`, `migrations`, `utils`, `settings` and `tracking`.
+"""

@@ -1,0 +1,11 @@
+"""Reading data files, and dividing their samples among workers.
+
+- `corpus`, `tokenizer`, `token_files`: text files, their tokens, and the token cache.
+- `sequences`: shards, held-out blocks and epochs of bytes or tokens.
+- `image_files`, `partition`: IDX and CIFAR-10 files; i.i.d. and Dirichlet splits.
+
+A batch is a pure function of (seed, worker, step). Orders and splits come from raw random bits and
+a stable sort, because numpy's distributions may change between versions. No file is unpickled.
+
+May import `training` and the layers below it.
+"""
