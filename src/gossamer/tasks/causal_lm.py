@@ -59,7 +59,7 @@ class CausalLMTask(SequenceTask):
         eval_sequences: held-out sequences on which a model is evaluated.
         probe_sequences: those of them on which workers' predictions are compared.
 
-    The texts are joined, each with its end token, and cut into sequences, so that a sequence may
+    The texts are joined, each with its end token, and split into sequences, so that a sequence may
     hold parts of several texts; see `SequenceTask`. They are tokenized when they are first needed,
     and the tokens are cached; see `token_files`. Raises `ConfigError` for invalid arguments.
     """
@@ -185,13 +185,13 @@ def find_decoder(model: str | Path | LlamaShape, tokenizer: str | Path | None) -
     source = find_model(model)
     if tokenizer is not None:
         return Pretrained(source, Tokenizer(find_tokenizer(tokenizer)))
-    beside = (source if source.is_dir() else source.parent) / FILE
-    if source.is_dir() and not beside.is_file():
+    own_file = (source if source.is_dir() else source.parent) / FILE
+    if source.is_dir() and not own_file.is_file():
         raise ConfigError(
             f"the model {str(model)!r} has no {FILE}; set task.tokenizer to the tokenizer that it "
             f"was trained with"
         )
-    return Pretrained(source, Tokenizer(beside if beside.is_file() else shipped_tokenizer()))
+    return Pretrained(source, Tokenizer(own_file if own_file.is_file() else shipped_tokenizer()))
 
 
 def find_model(model: str | Path) -> Path:

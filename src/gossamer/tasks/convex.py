@@ -1,6 +1,6 @@
 """Convex problems whose smoothness, noise and optimum are known, so that the excess loss is exact.
 
-`HardConvex` is a stream without end on which the terms of the convergence theorems bite: gradient
+`HardConvex` is an endless stream on which each term of the convergence theorems matters: gradient
 descent needs all its rounds, local steps are biased, and the noise has an additive and a
 multiplicative part. Least squares and logistic regression are in `finite_sums`.
 
@@ -72,7 +72,7 @@ class Convex(ABC, Generic[B]):
         return Vector(self.num_parameters, self.dtype)
 
     def prepare(self, *, num_workers: int, seed: int, num_steps: int) -> None:
-        """The run's seed fixes the noise; the problem itself stays that of its own seed."""
+        """Seed the noise with the run's seed; the problem keeps its own seed."""
         self.noise_seed = seed
 
     @abstractmethod
@@ -109,12 +109,12 @@ class Blocks(Generic[B]):
         self._kept: dict[int, tuple[tuple[int, int], B]] = {}
 
     def at(self, seed: int, worker: int, step: int) -> tuple[B, int]:
-        """The block that holds `step`, and its place there."""
-        index, place = divmod(step, BLOCK_STEPS)
+        """Return the block that holds `step`, and the step's offset in it."""
+        index, offset = divmod(step, BLOCK_STEPS)
         kept = self._kept.get(worker)
         if kept is None or kept[0] != (seed, index):
             kept = self._kept[worker] = ((seed, index), self._draw(seed, worker, index))
-        return kept[1], place
+        return kept[1], offset
 
 
 class HardConvex(Convex[tuple[Tensor, Tensor]]):
@@ -144,7 +144,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         decay: of the optimum's coordinates, of random signs, scaled to |w*| = `radius`.
         radius: |w*|, the distance from the start.
         batch_size: samples in a batch.
-        seed: of the optimum's signs; and of the noise where no run says otherwise.
+        seed: of the optimum's signs; and of the noise until `prepare` is called.
         dtype: of the model, fp32 or fp64.
 
     A batch is (scales [N], shifts [N]): the means over its samples of 1 + multiplicative e and of
@@ -201,8 +201,8 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
         """(scales [N], shifts [N]) of a worker's step."""
-        (scales, shifts), place = self._blocks.at(self.noise_seed, worker, step)
-        return scales[place], shifts[place]
+        (scales, shifts), offset = self._blocks.at(self.noise_seed, worker, step)
+        return scales[offset], shifts[offset]
 
     def train_batches(self, num_workers: int, first: int, stop: int) -> tuple[Tensor, Tensor]:
         """Return the batches of steps `first` .. `stop` - 1 of all workers, each [M, steps, N].
@@ -218,7 +218,7 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
         return torch.stack(parts[0]), torch.stack(parts[1])
 
     def eval_batches(self) -> list[tuple[Tensor, Tensor]]:
-        """No noise: the loss is the excess loss."""
+        """Return one batch without noise, on which the loss is the excess loss."""
         ones = torch.ones(self.num_parameters, dtype=self.dtype, device="cpu")
         return [(ones, torch.zeros_like(ones))]
 
@@ -252,7 +252,7 @@ def power_law(length: int, power: float) -> Tensor:
 
 
 def check_not_negative(values: Mapping[str, float]) -> None:
-    """Raise `ConfigError` for the first that is negative, infinite or NaN."""
+    """Raise `ConfigError` if a value is negative, infinite or NaN."""
     for name, value in values.items():
         if not 0 <= value < math.inf:
             raise ConfigError(f"{name} must be finite and not negative, got {value}")

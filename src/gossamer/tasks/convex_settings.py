@@ -34,7 +34,7 @@ class ConvexSettings(TaskSettings):
     )
 
     def build(self, train: Training) -> Task:
-        """The task itself. Raises `ConfigError` for settings that make no problem."""
+        """Return the task. Raises `ConfigError` for invalid settings."""
         refuse_sequence_length(train, self.name)
         try:
             return self.make(train.batch_size)
@@ -43,7 +43,7 @@ class ConvexSettings(TaskSettings):
 
     @abstractmethod
     def make(self, batch_size: int) -> Task:
-        """The problem with so many samples in a batch."""
+        """Return the problem with `batch_size` samples in a batch."""
 
 
 class LeastSquaresSettings(ConvexSettings):

@@ -106,8 +106,8 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
         """(rows [B, N], targets [B])."""
-        block, place = self._blocks.at(self.noise_seed, worker, step)
-        chosen = block[place]
+        block, offset = self._blocks.at(self.noise_seed, worker, step)
+        chosen = block[offset]
         rows, targets = self._cast
         return rows[chosen], targets[chosen]
 
@@ -152,7 +152,7 @@ class LeastSquares(FiniteSum):
         power: features have variance j^-power in coordinate j.
         ridge: weight of 1/2 |w|^2.
         batch_size: samples in a batch.
-        seed: of the problem; and of the order of samples where no run says otherwise.
+        seed: of the problem; and of the order of samples until `prepare` is called.
         dtype: of the model, fp32 or fp64.
     """
 
@@ -216,7 +216,7 @@ class LeastSquares(FiniteSum):
 class LogisticRegression(FiniteSum):
     """l(z, y) = log(1 + exp(-y z)) with labels -1 and 1, drawn from the planted model.
 
-    The optimum is found by Newton's method until the gradient is rounding.
+    The optimum is found by Newton's method until the gradient is only rounding error.
 
     Args:
         num_parameters: N.
@@ -226,7 +226,7 @@ class LogisticRegression(FiniteSum):
         power: features have variance j^-power in coordinate j.
         ridge: weight of 1/2 |w|^2, above 0: data that a plane separates has no optimum without.
         batch_size: samples in a batch.
-        seed: of the problem; and of the order of samples where no run says otherwise.
+        seed: of the problem; and of the order of samples until `prepare` is called.
         dtype: of the model, fp32 or fp64.
     """
 
@@ -260,8 +260,8 @@ class LogisticRegression(FiniteSum):
         spread = float((self.planted**2 * power_law(self.num_parameters, self.power)).sum().sqrt())
         source = torch_stream(self.seed, "label noise")
         draws = torch.rand(clean.shape, generator=source, dtype=torch.float64, device="cpu")
-        surety = torch.sigmoid(clean * (self.scale / spread))
-        return torch.where(draws < surety, 1.0, -1.0).to(torch.float64)
+        probability = torch.sigmoid(clean * (self.scale / spread))
+        return torch.where(draws < probability, 1.0, -1.0).to(torch.float64)
 
     def _sample_losses(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return torch.nn.functional.softplus(-outputs * targets)
@@ -283,8 +283,8 @@ class LogisticRegression(FiniteSum):
                 return best  # below this there is only rounding
             if norm < best_norm:
                 best, best_norm = point, norm
-            surety = torch.sigmoid(self.rows @ point)
-            weights = surety * (1 - surety) / self.num_samples
+            probability = torch.sigmoid(self.rows @ point)
+            weights = probability * (1 - probability) / self.num_samples
             hessian = self.rows.T @ (weights[:, None] * self.rows) + self.ridge * identity
             point = point - torch.linalg.solve(hessian, gradient)
         raise ConfigError(

@@ -67,7 +67,7 @@ class ImageSource(Protocol):
 
 
 class PixelSource:
-    """Images held as bytes; what is taken has mean 0 and deviation 1 per channel of `reference`.
+    """Images held as bytes, standardised for each channel by the statistics of `reference`.
 
     Args:
         images: the bytes and the labels.
@@ -171,8 +171,8 @@ class ImageTask:
     Args:
         train: a `torch.utils.data.Dataset` of (image, class), or a source of one's own.
         test: the same, held out.
-        model: "cnn" (two convolutions), "resnet8" or "resnet18", see `image_models`.
-        norm: of the residual networks, "batch" or "group"; the module `image_models` says what
+        model: "cnn" (two convolutions), "resnet8" or "resnet18", see `models.vision`.
+        norm: of the residual networks, "batch" or "group"; `models.vision` says what
             workers do with the statistics of the first.
         batch_size: images in a worker's batch.
         split: "iid" gives the workers equal random shares; "dirichlet" divides every class by
@@ -309,7 +309,7 @@ class ImageTask:
         return chosen
 
     def _shard(self, worker: int) -> Indices:
-        """A worker's images; one that comes to a running run shares those of another."""
+        """Return a worker's images; one that joins a running run shares another's."""
         return self.shards[worker % len(self.shards)]
 
     def _order(self, worker: int, epoch: int) -> Indices:
@@ -410,7 +410,7 @@ class ImageSettings(TaskSettings):
         return self
 
     def located(self, base: Path) -> Self:
-        """The same with a folder as an absolute path, looked for in `base`, then in the cwd."""
+        """Return a copy with `data` as an absolute path, searched in `base`, then in the cwd."""
         if self.data in NAMED_IMAGES:
             return self
         if (path := find_file(self.data, base)) is not None:
@@ -432,7 +432,7 @@ class ImageSettings(TaskSettings):
         return self.model
 
     def build(self, train: Training) -> Task:
-        """The task itself. Raises `ConfigError` for an unknown model or unusable data."""
+        """Return the task. Raises `ConfigError` for an unknown model or unusable data."""
         refuse_sequence_length(train, self.name)
         try:
             return ImageTask.from_files(

@@ -27,7 +27,7 @@ class TaskSettings(Settings):
     name: str = Field(description="kind of task")
 
     def located(self, base: Path) -> Self:
-        """The same with data paths made absolute, looked for in `base`, then in the cwd.
+        """Return a copy with absolute data paths, searched in `base`, then in the cwd.
 
         Raises `ConfigError` where there is no such file.
         """
@@ -44,7 +44,7 @@ class TaskSettings(Settings):
 
     @abstractmethod
     def build(self, train: Training) -> Task:
-        """The task itself. Raises `ConfigError` for what cannot be made."""
+        """Return the task. Raises `ConfigError` for invalid settings."""
 
 
 class ProgramSettings(TaskSettings):
@@ -70,7 +70,7 @@ class ProgramSettings(TaskSettings):
         return self.kind
 
     def build(self, train: Training) -> Task:
-        """Refuse: only the program can make it again."""
+        """Raise `ConfigError`: only the user's program can build this task."""
         raise ConfigError(
             f"task: this run trained a {self.kind} that a program had made; continue it in that "
             f"program, with gossamer.simulate(..., resume=RUN/checkpoints, out=NEW_FOLDER)"
@@ -96,7 +96,7 @@ class TextSettings(TaskSettings):
     )
 
     def located(self, base: Path) -> Self:
-        """The same with `data` as an absolute path, looked for in `base`, then in the cwd."""
+        """Return a copy with `data` as an absolute path, searched in `base`, then in the cwd."""
         if self.data in SHIPPED_TEXTS:
             return self
         path = find_file(self.data, base)
@@ -108,7 +108,7 @@ class TextSettings(TaskSettings):
         )
 
     def files(self) -> dict[str, list[Path]]:
-        """The text, unless it is a shipped one."""
+        """Return the text file, unless it is a shipped one."""
         return {} if self.data in SHIPPED_TEXTS else {"data": [Path(self.data)]}
 
     @property
@@ -117,7 +117,7 @@ class TextSettings(TaskSettings):
         return self.model
 
     def build(self, train: Training) -> Task:
-        """The task itself. Raises `ConfigError` for an unknown model or unusable data."""
+        """Return the task. Raises `ConfigError` for an unknown model or unusable data."""
         try:
             return TextTask(
                 model=self.model,

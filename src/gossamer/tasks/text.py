@@ -1,4 +1,4 @@
-"""Language modelling on the bytes of a text, cut into one shard per worker."""
+"""Language modelling on the bytes of a text, split into one shard per worker."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ class TextTask(SequenceTask):
         eval_sequences: int = 64,
         probe_sequences: int = 2,
     ) -> None:
-        self.model, self.data = str(model), str(data)  # for the settings of its runs
+        self.model = str(model)  # `ProgramSettings.of` reads this and `data`
+        self.data = str(data)
         self.shape = _find_shape(model)
         self.path = _find_data(data)
         super().__init__(
@@ -106,7 +107,7 @@ def _find_data(data: str | Path) -> Path:
 
 @lru_cache(maxsize=2)  # tasks of one comparison share the text
 def _read(path: Path, modified_ns: int, num_bytes: int) -> NDArray[np.uint8]:
-    """The bytes of the text, read-only; time and size of the file are there to notice a change."""
+    """Return the text's bytes, read-only. Time and size are part of the cache's key."""
     with open_text(path) as (file, _):
         content = file.read()
         start = content[:_CHECKED_BYTES]

@@ -28,7 +28,7 @@ class Quadratic:
 
     Args:
         num_parameters: N.
-        num_workers: M, of them with a c_m of their own.
+        num_workers: M, the number of different c_m.
         seed: of the optimum, the curvatures and the noise.
         noise: standard deviation of each coordinate of the gradient noise.
         heterogeneity: standard deviation of each coordinate of c_m - c.
@@ -166,7 +166,7 @@ class TinyMLP:
     Args:
         num_inputs: inputs x, standard normal.
         num_hidden: units of the student; the teacher has as many.
-        num_outputs: outputs; the predictions are they, read as logits.
+        num_outputs: outputs; read as logits, they are the predictions.
         batch_size: samples in a batch.
         seed: of the teacher and the data.
         noise: standard deviation added to the targets.

@@ -1,11 +1,11 @@
-"""Many small replicas in one pass: what several workers compute at the same time, together.
+"""Batched training: the steps of many small replicas in one vectorised pass.
 
 A step of a small model is mostly overhead, which is paid here once for all. The engine is told what
 each worker has begun. As soon as the first of it is due, all of it is computed on copies, by one
 model over the stacked vectors (`torch.func.vmap`), and each worker takes its result when its own
-time has passed. Where somebody has written to a replica since, the result is dropped and the work
-done alone. Results differ from the loop's by rounding, which AdamW magnifies where a gradient is
-next to nothing.
+time has passed. If a replica was changed in between, its result is dropped and its steps are
+computed again alone, so the order of events is that of an unbatched run. Results differ from
+unbatched ones by rounding, which AdamW magnifies where a gradient is close to zero.
 
 Several runs can share a pass, too: see `JointPass`.
 """
@@ -30,9 +30,9 @@ from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
 from gossamer.training.task import Batch, Task
 
 _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far more
-_CREDIT = 4  # results in vain, after which a worker's steps are done alone
+_CREDIT = 4  # discarded results after which a worker's steps are done alone
 # Settings in which the replicas of a pass may differ.
-_OF_A_RUN = {
+_PER_RUN_SETTINGS = {
     "workers",
     "rounds",
     "learning_rate",
@@ -57,7 +57,7 @@ class _Rows:
 
 @dataclass(eq=False)
 class _Work:
-    """Work that a worker has begun.
+    """Inner steps or gradients that a worker has begun.
 
     Args:
         engine: of its run.
@@ -104,7 +104,7 @@ class _Result:
         )
 
     def adopt(self, replica: Replica) -> None:
-        """Bring a replica to where the work has ended, but for its parameters and moments."""
+        """Copy the resulting buffers and counts to a replica; not parameters and moments."""
         replica.buffers.copy_(self.ended.buffers)
         replica.counters.copy_(self.ended.counters)
         replica.steps_completed = self.ended.steps_completed
@@ -134,25 +134,25 @@ class BatchedEngine(Engine):
         super().__init__(task, training, seed=seed, total_steps=total_steps, real=True)
         self._stack = _Stack(self)
         self._joint = joint
-        self._alike: dict[BatchedEngine, bool] = {}  # other runs' engines that were looked at
+        self._alike: dict[BatchedEngine, bool] = {}  # cache of `is_like`
         self._begun: dict[int, _Work] = {}  # by worker
-        self._credit: dict[int, int] = {}  # by worker: grows with each result that was of use
-        self._try(training.workers)
+        self._credit: dict[int, int] = {}  # by worker: grows with each result that was used
+        self._check_batched_gradients(training.workers)
 
     def begin_steps(self, replica: Replica, num_steps: int) -> None:
-        """Take note of inner steps under way: `train` follows when their time has passed."""
+        """Register inner steps under way: `train` follows when their time has passed."""
         self._begun[replica.worker] = _Work(self, replica, num_steps)
 
     def begin_gradient(self, replica: Replica) -> None:
-        """Take note of a gradient under way: `gradient` follows when its time has passed."""
+        """Register a gradient under way: `gradient` follows when its time has passed."""
         self._begun[replica.worker] = _Work(
             self, replica, 1, (replica.parameters,), at_replica=True
         )
 
     def begin_gradients(self, replica: Replica, points: Sequence[Tensor], num_batches: int) -> None:
-        """Take note of gradients under way: `gradients` follows with the same arguments.
+        """Register gradients under way: `gradients` follows with the same arguments.
 
-        Nobody writes to `points` until then.
+        `points` must not change until then.
         """
         self._begun[replica.worker] = _Work(self, replica, num_batches, points)
 
@@ -190,12 +190,14 @@ class BatchedEngine(Engine):
         return list(result.gradients), TrainReport(num_batches, result.loss, num_samples)
 
     def _result(self, replica: Replica) -> _Result | None:
-        """Return the result of what a worker has begun; None where it has to be done alone."""
+        """Return the batched result of a worker's work; None if it must be computed alone."""
         work = self._begun.pop(replica.worker, None)
         if work is None:
             return None
-        if self._suits(work, work):
-            group = [other for other in (work, *self._begun.values()) if self._suits(other, work)]
+        if self._can_batch(work, work):
+            group = [
+                other for other in (work, *self._begun.values()) if self._can_batch(other, work)
+            ]
             if self._joint is not None:
                 self._joint.do(group)
             elif len(group) > 1:
@@ -207,14 +209,14 @@ class BatchedEngine(Engine):
         self._credit[replica.worker] = min(credit, 2 * _CREDIT)
         return work.result if fits else None
 
-    def _suits(self, other: _Work, work: _Work) -> bool:
+    def _can_batch(self, other: _Work, work: _Work) -> bool:
         """Return whether work can be done in a pass with `work`, and is likely to be of use."""
         alike = bool(other.points) is bool(work.points)
         is_of_use = self._credit.get(other.replica.worker, _CREDIT) > 0
         return alike and is_of_use and not other.is_computed
 
     def compute_or_leave(self, group: Sequence[_Work]) -> None:
-        """Do all work of a group, or none where batches of a later step cannot be stacked."""
+        """Compute a group's work, or none of it if a later step's batches cannot be stacked."""
         try:
             self._compute(group)
         except ConfigError:
@@ -225,7 +227,7 @@ class BatchedEngine(Engine):
         """Return whether another run's work can be done here: its gradients are the same."""
         other = work.engine
         if other not in self._alike:
-            names = _OF_A_RUN ^ set(Training.model_fields)
+            names = _PER_RUN_SETTINGS ^ set(Training.model_fields)
             settings = [engine.training.model_dump(include=names) for engine in (self, other)]
             alike = settings[0] == settings[1] and self.layout.slots == other.layout.slots
             self._alike[other] = other is self or (alike and self._has_gradient_of(work))
@@ -242,7 +244,7 @@ class BatchedEngine(Engine):
         return error <= _TOLERANCE * size
 
     def _compute(self, group: Sequence[_Work]) -> None:
-        """Do all work of a group. What is not finite has no result: alone it says why."""
+        """Compute a group's work. Non-finite results are dropped: computed alone, they raise."""
         ordered = sorted(group, key=lambda work: -work.num_steps)
         self.model.train()
         with self.generators.preserved():
@@ -254,7 +256,7 @@ class BatchedEngine(Engine):
     # -------------------------------------------------------------------------------- the passes
 
     def _steps_of(self, group: Sequence[_Work]) -> list[_Result | None]:
-        """Do the inner steps of a group, those with the most first."""
+        """Compute the inner steps of a group that is sorted by descending number of steps."""
         rows, begun, ended = _copies([work.replica for work in group])
         states = [w.replica.optimizer.state_tensors() if w.replica.optimizer else {} for w in group]
         moments = StackedMoments(self.training, self.layout, rows.parameters, states)
@@ -286,7 +288,7 @@ class BatchedEngine(Engine):
         ]
 
     def _gradients_of(self, group: Sequence[_Work]) -> list[_Result | None]:
-        """Take the gradients of a group, that over the most batches first: a row for each point."""
+        """Compute a group's gradients, one row for each point; sorted as for `_steps_of`."""
         owners = [work for work in group for _ in work.points]
         firsts: list[int] = []  # by row: that of the same worker's first point
         for work in group:
@@ -327,7 +329,7 @@ class BatchedEngine(Engine):
             results.append(_Result(begun[first], ended[first], loss, gradients=means))
         return results
 
-    def _try(self, num_workers: int) -> None:
+    def _check_batched_gradients(self, num_workers: int) -> None:
         """Raise `ConfigError` unless two replicas have the same gradients together as alone."""
         _, (first, *replicas) = self.new_replicas(5)
         for replica, worker in zip(replicas, (0, num_workers - 1) * 2, strict=True):
@@ -337,9 +339,9 @@ class BatchedEngine(Engine):
             alone = [Engine.gradient(self, replica)[0].clone() for replica in replicas[2:]]
             self._compute(group)
         except NonFiniteError:
-            return  # the run will say so
+            return  # the run itself will raise it
         finally:
-            self.attach(first.parameters, first.buffers, first.counters)  # it begins with them
+            self.attach(first.parameters, first.buffers, first.counters)  # initial weights
         for work, gradient in zip(group, alone, strict=True):
             if work.result is None:
                 continue
@@ -349,7 +351,7 @@ class BatchedEngine(Engine):
 
 
 class JointPass(Rendezvous[Sequence[_Work]]):
-    """Lets several runs compute in one pass; each is simulated in a thread of its own.
+    """A pass that several runs share; each run is simulated in a thread of its own.
 
     Runs whose model, loss and optimizer are the same share it; others have one each.
     """
@@ -383,7 +385,7 @@ class _Stack(nn.Module):
         self._buffer_layout = engine.buffer_layout
 
     def forward(self, batch: Batch) -> Tensor:
-        """The loss of one replica; the model's tensors are its own by then."""
+        """Return one replica's loss; `functional_call` has put its tensors into the model."""
         return self._task.loss(self.model, batch).reshape(())
 
     def evaluate(self, rows: _Rows, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
@@ -421,7 +423,7 @@ class _Stack(nn.Module):
 
 
 def _copies(replicas: Sequence[Replica]) -> tuple[_Rows, list[Replica], list[Replica]]:
-    """Stacked copies of replicas to compute on, and the replicas before and after, on copies."""
+    """Return stacked rows to compute on, and copies of the replicas for before and after."""
 
     def stacked() -> _Rows:
         return _Rows(
@@ -442,7 +444,7 @@ def _copies(replicas: Sequence[Replica]) -> tuple[_Rows, list[Replica], list[Rep
 
 
 def _stacked(batches: Sequence[Batch]) -> tuple[list[Tensor], Callable[[list[Tensor]], Batch]]:
-    """The tensors of batches, stacked, and how a batch is made of one of each.
+    """Return the batches' stacked tensors, and a function that rebuilds one batch.
 
     Raises `ConfigError` where batches differ in more than the values of their tensors.
     """

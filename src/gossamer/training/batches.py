@@ -1,4 +1,4 @@
-"""Batches of any form, tensors in tuples, lists, tables and objects: moved, and cut in parts."""
+"""Moving and splitting batches: tensors nested in tuples, lists, dicts or dataclasses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossamer.errors import ConfigError
 
 
 def _parts_of(batch: Any) -> Mapping[Any, Any] | None:
-    """Return what a container holds, by key or place; None for anything else."""
+    """Return what a container holds, by key or index; None for anything else."""
     if isinstance(batch, Mapping):
         return batch
     if isinstance(batch, list | tuple):
@@ -66,7 +66,7 @@ def moved(batch: Any, device: torch.device) -> Any:
 def cut(batch: Any, count: int) -> list[tuple[Any, float]]:
     """Return `count` parts of a batch along the first dimension, each with its share of the whole.
 
-    Raises `ConfigError` where it cannot be cut so.
+    Raises `ConfigError` where it cannot be split that way.
     """
     if count == 1:
         return [(batch, 1.0)]
@@ -86,7 +86,7 @@ def cut(batch: Any, count: int) -> list[tuple[Any, float]]:
 
 
 def shrunk(batch: Any, present: int, slices: int) -> Any:
-    """Return the first `present` of so many equal slices of a batch.
+    """Return the first `present` of `slices` equal slices of a batch.
 
     Raises `ConfigError` where the batch cannot be divided among them.
     """

@@ -14,7 +14,7 @@ from gossamer.training.layout import ParameterLayout, Slot, merge
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Some tensors of a model that are mixed, or not, together."""
+    """A group of tensors that is mixed as a unit."""
 
     name: str
     patterns: tuple[str, ...]  # globs; `layout.select(patterns)` gives `slices`
@@ -28,7 +28,7 @@ def blocks_of(layout: ParameterLayout) -> tuple[Block, ...]:
 
     A tensor's block is its path up to the first number (`layers.3.attention.wq.weight` is in
     `layers.3`). Without a number it is the first part of its path (`embedding`, `head`), or more
-    where that part also holds numbered blocks or the whole model (`model.norm` beside
+    where that part also holds numbered blocks or the whole model (`model.norm` next to
     `model.layers.3`), so that no block lies inside another.
     """
     paths = [tuple(name.split(".")) for name in layout.names]
@@ -45,20 +45,20 @@ def _block(name: str, slots: Sequence[Slot], layout: ParameterLayout) -> Block:
 
 
 def _heads(paths: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
-    """The block of each path. None is a proper prefix of another.
+    """Return the block of each path. No block is a proper prefix of another.
 
-    For the first cuts end in a number, or are one part long; every proper prefix of a numbered cut
-    is a container; and a cut that is a container is lengthened until it is none.
+    This holds because the initial prefixes end in a number or are one part long, every proper
+    prefix of a numbered one is a container, and a container is lengthened until it is none.
     """
-    cuts: list[int] = []
+    initial_lengths: list[int] = []
     containers = _prefixes(_common_module(paths))
     for path in paths:
         number = next((k for k, part in enumerate(path) if part.isdecimal()), 0)
-        cuts.append(number + 1)
+        initial_lengths.append(number + 1)
         containers |= _prefixes(path[:number])
     heads = []
-    for path, cut in zip(paths, cuts, strict=True):
-        length = cut
+    for path, initial in zip(paths, initial_lengths, strict=True):
+        length = initial
         while path[:length] in containers and length < len(path):
             length += 1
         heads.append(path[:length])
@@ -66,7 +66,7 @@ def _heads(paths: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
 
 
 def _common_module(paths: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
-    """The longest module path that all tensors share: a wrapper, which tells no blocks apart."""
+    """Return the module path that all tensors share: a wrapper, which separates no blocks."""
     common = paths[0][:-1]
     for path in paths:
         while path[:-1][: len(common)] != common:
@@ -75,5 +75,5 @@ def _common_module(paths: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
 
 
 def _prefixes(path: tuple[str, ...]) -> set[tuple[str, ...]]:
-    """The path itself and all that it begins with, but the empty one."""
+    """Return all non-empty prefixes of a path, including the path."""
     return {path[:k] for k in range(1, len(path) + 1)}

@@ -74,10 +74,10 @@ class BufferLayout:
     def load(self, model: nn.Module, floats: Tensor, integers: Tensor) -> None:
         """Copy the flat vectors into the model's buffers."""
         for name, own, piece in self._pieces(floats, integers):
-            module, leaf = _place(model, name)
+            module, leaf = _owner(model, name)
             if getattr(module, leaf, None) is not own:
-                # What the model has put there may be somebody else's, such as a batch: it gets its
-                # own tensor back, instead of having that one overwritten.
+                # The tensor that the model has assigned may belong to something else, such as a
+                # batch, and must not be overwritten: restore the original one.
                 setattr(module, leaf, own)
             _real(own).copy_(piece)
 
@@ -92,12 +92,12 @@ class BufferLayout:
     def store_stacked(
         self, buffers: Mapping[str, Tensor], floats: Tensor, integers: Tensor
     ) -> None:
-        """Copy what `stacked` gave, and models have changed, back into stacked vectors."""
+        """Copy the buffers that `stacked` returned back into the stacked vectors."""
         for name, _, piece in self._pieces(floats, integers):
             piece.copy_(_real(buffers[name]))
 
     def _pieces(self, floats: Tensor, integers: Tensor) -> Iterator[tuple[str, Tensor, Tensor]]:
-        """Yield each buffer's name, the module's tensor, and its place in a vector [..., B]."""
+        """Yield each buffer's name, the module's tensor, and its view of a vector [..., B]."""
         for buffers, flat in ((self.floats, floats), (self.integers, integers)):
             start = 0
             for name, own in buffers.items():
@@ -113,15 +113,15 @@ def _real(buffer: Tensor) -> Tensor:
     return torch.view_as_real(buffer.resolve_conj()) if buffer.is_complex() else buffer
 
 
-def _place(model: nn.Module, name: str) -> tuple[nn.Module, str]:
-    """The module that holds a buffer, and what it is called there."""
+def _owner(model: nn.Module, name: str) -> tuple[nn.Module, str]:
+    """Return the module that holds a buffer, and the buffer's attribute name."""
     path, _, leaf = name.rpartition(".")
     return model.get_submodule(path), leaf
 
 
 def _moved(model: nn.Module, name: str, own: Tensor) -> Tensor:
     """Return `own`, or an empty tensor of the device and dtype that the model's buffer has now."""
-    module, leaf = _place(model, name)
+    module, leaf = _owner(model, name)
     now: object = getattr(module, leaf, None)
     if not isinstance(now, Tensor) or now.is_floating_point() is not own.is_floating_point():
         return own  # no move: `store` says what is wrong
@@ -132,7 +132,7 @@ def _moved(model: nn.Module, name: str, own: Tensor) -> Tensor:
 
 def _current(model: nn.Module, name: str, own: Tensor) -> Tensor:
     """Return the model's present buffer `name`."""
-    module, leaf = _place(model, name)
+    module, leaf = _owner(model, name)
     current: object = getattr(module, leaf, None)
     if not isinstance(current, Tensor):
         raise ConfigError(f"the model has removed its buffer {name!r}; {_ADVICE}")

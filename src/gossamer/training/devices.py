@@ -1,4 +1,9 @@
-"""The device that a process trains on, and the ways of tensors on it and off it."""
+"""Choosing the training device, and moving tensors and models to and from it.
+
+Methods see tensors of the replica's device only; payloads travel in host memory. Each new tensor
+names its device, so that a program's default device changes nothing, and each thread that computes
+sets its current device. `device` and `compile` may differ between workers.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ _HAS_CPUINFO = Path("/proc/cpuinfo").is_file()
 
 
 def check_device(name: str) -> None:
-    """Raise `ConfigError` unless `name` is "auto" or how PyTorch writes a device."""
+    """Raise `ConfigError` unless `name` is "auto" or a PyTorch device name."""
     if name == AUTO:
         return
     try:
@@ -114,7 +119,7 @@ def numerics_of(device: torch.device) -> dict[str, Any]:
 
 
 def to_host(tensor: Tensor) -> Tensor:
-    """Return a tensor in host memory: itself where it is there, or has no storage."""
+    """Return a tensor in host memory; not copied if it is there already or has no storage."""
     return tensor if tensor.is_cpu or tensor.is_meta else _copied(tensor, _HOST)
 
 
@@ -125,12 +130,12 @@ def host_copy(tensor: Tensor) -> Tensor:
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a tensor on the device of a replica; itself where it is there, or that has none."""
+    """Return a tensor on `device`; not copied if it is there already or that is "meta"."""
     return tensor if device.type == "meta" or tensor.device == device else _copied(tensor, device)
 
 
 def _copied(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a copy on another device; of a long tensor in pieces, each of which is a heartbeat."""
+    """Return a copy on another device; long tensors go in pieces, each a heartbeat."""
     if tensor.numel() <= _PIECE_VALUES or not tensor.is_contiguous():
         return tensor.to(device)
     copy = torch.empty_like(tensor, device=device)
@@ -150,7 +155,7 @@ class Generators:
             self._all += of_kind[device.index or 0 :][:1]
 
     def seed(self, seed: int) -> None:
-        """Seed all.
+        """Seed all generators.
 
         `torch.manual_seed` would also queue the seed, with a formatted stack, for every kind of
         device that is not in use: a hundred times slower, and a queue that grows with every step.
@@ -159,17 +164,17 @@ class Generators:
             generator.manual_seed(seed)
 
     def states(self) -> list[Tensor]:
-        """Return their states, for `restore`."""
+        """Return the generators' states, for `restore`."""
         return [generator.get_state() for generator in self._all]
 
     def restore(self, states: list[Tensor]) -> None:
-        """Put them back to where they were."""
+        """Set the generators to states that `states` has returned."""
         for generator, state in zip(self._all, states, strict=True):
             generator.set_state(state)
 
     @contextmanager
     def preserved(self) -> Iterator[None]:
-        """Leave the caller's generators as they were."""
+        """Restore the generators' states at the end of the block."""
         states = self.states()
         try:
             yield
@@ -178,19 +183,19 @@ class Generators:
 
     @contextmanager
     def seeded(self, seed: int) -> Iterator[None]:
-        """Seed them for a while."""
+        """Seed the generators within the block, and restore them afterwards."""
         with self.preserved():
             self.seed(seed)
             yield
 
 
 class Sideline:
-    """Lets another thread use a device without making this one wait for all that it does there.
+    """A separate CUDA stream, so that another thread's work does not block this thread.
 
     A device does its work in streams, one piece after the other, and threads share one by default:
-    whoever reads a number then waits for all training steps under way. Work on a sideline has a
-    stream of its own. It begins after all that this thread has asked of the device until then, and
-    ends when the device has done it. Devices without streams need none of this.
+    whoever reads a number then waits for all training steps under way. The wrapped work begins
+    after all that this thread has queued on the device, and returns when the device has done it.
+    Devices without streams need none of this.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -199,14 +204,14 @@ class Sideline:
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
 
     def work(self, work: Callable[[], R]) -> Callable[[], R]:
-        """Return `work` for the other thread; call this in the present one."""
+        """Wrap `work` for the other thread; call this in the present one."""
         own = self._stream
         if own is None:
             return work
         here = torch.cuda.current_stream(own.device)
         asked = here.record_event()
 
-        def beside() -> R:
+        def on_side_stream() -> R:
             with torch.cuda.stream(own):
                 own.wait_event(asked)
                 try:
@@ -216,11 +221,11 @@ class Sideline:
             _share(result, here)
             return result
 
-        return beside
+        return on_side_stream
 
 
 def _share(result: Any, stream: torch.cuda.Stream) -> None:
-    """Keep the memory of what was computed until `stream` has no use for it either."""
+    """Keep the memory of a result's tensors from being reused until `stream` is done with it."""
     for tensor in each_tensor(result):
         if tensor.is_cuda:
             tensor.record_stream(stream)

@@ -1,10 +1,14 @@
-"""Training, evaluating and predicting with one module that stands for many replicas.
+"""Training, evaluation and prediction with one module that serves many replicas.
 
 The module's parameters are views of whichever flat vector is being worked on, and all replicas of a
 process share one gradient vector: M replicas cost their vectors and moments, and nothing else.
 
-All of it is on one device. A device that works beside the CPU is asked for numbers once a call and
-not in each step, as whoever reads one waits for all that was asked of the device until then.
+The vectors are the rows of one [M, P] tensor, each aligned to 16 bytes for compiled code.
+Low-precision weights are rounded copies of the vector, renewed after each step, so that small
+updates are not lost.
+
+Everything is on one device. From an asynchronous device scalars are read once a call and not in
+each step, because reading one waits for all work that is queued there.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ class EvalReport:
 
 
 class Engine:
-    """The numerics of a run.
+    """Computes the inner steps, gradients and evaluations of a process's replicas.
 
     Args:
         task: what is trained; its model is built once, from the run's seed.
@@ -97,9 +101,9 @@ class Engine:
         self.real = real
         self.device = find_device(training.device) if real else torch.device("meta")
         self.generators = Generators(self.device)
-        self._is_beside = self.device.type not in ("cpu", "meta")
+        self._is_async_device = self.device.type not in ("cpu", "meta")
         self._parts_are_checked = False
-        self._unread: list[tuple[Tensor, NonFiniteError]] = []  # numbers that must be finite
+        self._unchecked: list[tuple[Tensor, NonFiniteError]] = []  # numbers that must be finite
         self.model = self._build()
         self._is_initial = True  # it has the weights that it was built with
         self.layout = ParameterLayout.of(self.model)
@@ -119,7 +123,7 @@ class Engine:
             self._collect_gradients(self._gradient)
 
     def _build(self) -> nn.Module:
-        """A model with the first weights, on the CPU: they are the same whatever the device is."""
+        """Build the model on the CPU, so that its initial weights are the same on every device."""
         seeded = self.generators.seeded(derive_seed(self.seed, "init"))
         with seeded, torch.device("cpu" if self.real else "meta"):
             model = self.task.build()
@@ -148,7 +152,7 @@ class Engine:
                 parameter.grad = view
 
     def new_replicas(self, num_workers: int) -> tuple[Tensor, list[Replica]]:
-        """`num_workers` equal replicas with the initial weights, and their parameters [M, P]."""
+        """Return the parameters [M, P] and `num_workers` replicas with the initial weights."""
         start = self._new(self.layout.numel)
         model = self.model if self._is_initial else self._build()
         parameters = dict(model.named_parameters())
@@ -197,7 +201,7 @@ class Engine:
         self.buffer_layout.load(self.model, buffers, counters)
 
     def _refresh_cast(self, parameters: Tensor) -> None:
-        """Low-precision weights are copies of the flat vector, renewed after each step."""
+        """Renew the low-precision weights from the flat vector."""
         for slot in self._cast:
             piece = parameters[slot.offset : slot.end].view(slot.shape)
             self._parameters[slot.name].data.copy_(piece)
@@ -205,7 +209,7 @@ class Engine:
     def train(
         self, replica: Replica, num_steps: int, on_step: Callable[[], None] | None = None
     ) -> TrainReport:
-        """`num_steps` inner steps of a replica, in place; `on_step` is called after each.
+        """Do `num_steps` inner steps of a replica, in place; `on_step` is called after each.
 
         Raises `NonFiniteError` where the loss or the gradient stops being finite.
         """
@@ -214,7 +218,7 @@ class Engine:
         total: Number = 0.0
         self.attach(replica.parameters, replica.buffers, replica.counters)
         self.model.train()
-        with self.generators.preserved(), self._reading():
+        with self.generators.preserved(), self._deferred_checks():
             for _ in range(num_steps):
                 batch = self._load(replica)
                 total += self._forward_backward(replica, batch, self._gradient.zero_())
@@ -231,14 +235,14 @@ class Engine:
             return self._gradient, TrainReport(1, float("nan"), num_samples)
         self.attach(replica.parameters, replica.buffers, replica.counters)
         self.model.train()
-        with self.generators.preserved(), self._reading():
+        with self.generators.preserved(), self._deferred_checks():
             batch = self._load(replica)
             loss = self._forward_backward(replica, batch, self._gradient.zero_())
         self.buffer_layout.store(self.model, replica.buffers, replica.counters)
         return self._gradient, TrainReport(1, float(loss), num_samples)
 
     def scratch(self) -> Tensor:
-        """The gradient's memory [P], which each training call fills anew."""
+        """Return the gradient vector [P], which each training call overwrites."""
         return self._gradient
 
     def check_points(self, points: Sequence[Tensor], num_batches: int) -> None:
@@ -259,7 +263,7 @@ class Engine:
     ) -> tuple[list[Tensor], TrainReport]:
         """Mean gradients [P] at `points` over the next batches; the loss is the first point's.
 
-        See `Context.gradients`. Nobody may write to `points` meanwhile; `on_step` is called after
+        See `Context.gradients`. `points` must not change meanwhile; `on_step` is called after
         each evaluation.
         """
         self.check_points(points, num_batches)
@@ -271,7 +275,7 @@ class Engine:
         loss: Number = 0.0
         self.model.train()
         try:
-            with self.generators.preserved(), self._reading():
+            with self.generators.preserved(), self._deferred_checks():
                 for _ in range(num_batches):
                     loss += self._add_gradients(replica, points, sums, on_step)
         finally:
@@ -289,7 +293,7 @@ class Engine:
         sums: Sequence[Tensor],
         on_step: Callable[[], None] | None,
     ) -> Number:
-        """Add the gradients on the next batch, which counts as done; the first point's loss."""
+        """Add the next batch's gradients to `sums`, count the step, return the first loss."""
         replica.learning_rate = self.learning_rate(replica)
         batch = self._load(replica)
         drawn = self.generators.states()
@@ -318,7 +322,7 @@ class Engine:
             return
         if gradient.data_ptr() != self._gradient.data_ptr():
             self._gradient.copy_(gradient)
-        with self._reading():
+        with self._deferred_checks():
             self._step(replica)
 
     def _count(self, replica: Replica, num_steps: int, loss: float) -> TrainReport:
@@ -333,7 +337,7 @@ class Engine:
         return max(1, self.units_per_batch * present // slices)
 
     def _share_of(self, replica: Replica) -> tuple[int, int]:
-        """Return the part of the task's batch that the replica trains on, and of how many."""
+        """Return (n, m): the replica trains on n of m equal slices of the task's batch."""
         is_whole = replica.slices[0] == replica.slices[1]
         return self.training.share_of_batch(replica.worker) if is_whole else replica.slices
 
@@ -354,29 +358,29 @@ class Engine:
                 shrunk(self.task.train_batch(0, 0), 1, slices)
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Read at the end what must be finite, where it was not read at once."""
-        self._unread.clear()
+    def _deferred_checks(self) -> Iterator[None]:
+        """Run the finiteness checks that were deferred within the block, at its end."""
+        self._unchecked.clear()
         yield
-        if self._unread:
-            values = torch.stack([value.double() for value, _ in self._unread]).tolist()
-            for value, (_, error) in zip(values, self._unread, strict=True):
+        if self._unchecked:
+            values = torch.stack([value.double() for value, _ in self._unchecked]).tolist()
+            for value, (_, error) in zip(values, self._unchecked, strict=True):
                 if value - value != 0.0:
                     raise error
 
     def _number(self, scalar: Tensor) -> Number:
-        """A scalar as a number; as it is where reading it would wait for the device."""
-        return scalar.detach().double() if self._is_beside else float(scalar)
+        """Return a scalar as a float, or as a tensor if reading it would wait for the device."""
+        return scalar.detach().double() if self._is_async_device else float(scalar)
 
     def _load(self, replica: Replica) -> Batch:
-        """The replica's next batch; the generators go on from here into the forward pass."""
+        """Seed the generators for the replica's next step, and return its batch."""
         step = replica.steps_completed
         self.generators.seed(derive_seed(self.seed, "step", replica.worker, step))
         batch = self.task.train_batch(replica.worker, step)
         return moved(shrunk(batch, *self._share_of(replica)), self.device)
 
     def _forward_backward(self, replica: Replica, batch: Batch, flat: Tensor) -> Number:
-        """Add the gradient to `flat`, where backward collects it; the mean loss."""
+        """Accumulate a batch's gradient in `flat`, and return the mean loss."""
         total: Number = 0.0
         if self.training.accumulate > 1 and not self._parts_are_checked:
             self._check_parts(batch)
@@ -418,11 +422,11 @@ class Engine:
         self._parts_are_checked = True
 
     def _rounding(self) -> AbstractContextManager[object]:
-        """The precision of forward passes."""
+        """Return the autocast context of forward passes."""
         return rounding(self.device) if self.training.precision == "bf16" else nullcontext()
 
     def _step(self, replica: Replica) -> None:
-        """Clip, and one update of the inner optimizer."""
+        """Clip the gradient, and do one update of the inner optimizer."""
         assert replica.optimizer is not None
         replica.learning_rate = self.learning_rate(replica)
         norm = self._number(torch.linalg.vector_norm(self._gradient))
@@ -437,14 +441,14 @@ class Engine:
         self._count(replica, 1, float("nan"))
 
     def learning_rate(self, replica: Replica) -> float:
-        """The recipe's, for the replica's next inner step."""
+        """Return the scheduled learning rate of the replica's next inner step."""
         share, step = replica.share_of_run, replica.steps_completed
         if share is not None:
             step = int(share * self.total_steps)
         return learning_rate_at(step, self.training, self.total_steps)
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
-        """Raise `NonFiniteError` unless a number is finite, now or when `_reading` ends."""
+        """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""
         if isinstance(value, Tensor) or value - value != 0.0:  # NaN and infinities
             error = NonFiniteError(
                 what,
@@ -454,7 +458,7 @@ class Engine:
             )
             if not isinstance(value, Tensor):
                 raise error
-            self._unread.append((value, error))
+            self._unchecked.append((value, error))
 
     @contextmanager
     def _evaluating(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Iterator[None]:
@@ -499,7 +503,7 @@ class Engine:
     def write(
         self, parameters: Tensor, buffers: Tensor, counters: Tensor, num_texts: int
     ) -> list[str]:
-        """Texts that a flat vector's model writes; always from the same draws."""
+        """Return texts that a flat vector's model generates, always from the same seeds."""
         if not isinstance(self.task, Writes):
             raise ConfigError(f"{type(self.task).__name__} writes no texts")
         with self._evaluating(parameters, buffers, counters):

@@ -1,4 +1,4 @@
-"""The place of each tensor in a replica's flat vector."""
+"""The offset of each tensor in a replica's flat vector."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ class ParameterLayout:
 
     @cached_property
     def num_decayed(self) -> int:
-        """The flat vector's first elements, those with weight decay."""
+        """The number of leading elements of the flat vector that have weight decay."""
         return max((slot.end for slot in self.slots if slot.decay), default=0)
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
@@ -167,7 +167,7 @@ def _check_parameter(name: str, parameter: nn.Parameter) -> None:
 
 
 def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
-    """Neighbouring slices joined; input in ascending order."""
+    """Return ascending slices with adjacent ones joined."""
     merged: list[slice] = []
     for piece in slices:
         if merged and merged[-1].stop == piece.start:
@@ -185,7 +185,7 @@ def gather(flat: Tensor, slices: Sequence[slice]) -> Tensor:
 
 
 def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
-    """Write `values`, as `gather` gave them, back to their places in `flat`."""
+    """Write `values`, as `gather` gave them, back to their slices of `flat`."""
     if flat.is_meta:
         return
     start = 0
@@ -196,10 +196,10 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
 
 
 def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """The pieces of vectors of equal length, one after the other; views.
+    """Yield matching views of vectors of equal length, block by block.
 
-    Arithmetic in several passes reads each from memory once so, and what it makes on its way takes
-    no more than a piece: half the time on large models, and none of their memory.
+    Arithmetic in several passes then reads each block from memory once, and its temporaries have
+    the size of a block. On large models that halves the time.
     """
     if vectors[0].numel() <= BLOCK_VALUES:
         yield vectors

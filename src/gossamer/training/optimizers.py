@@ -50,8 +50,8 @@ class InnerOptimizer:
     Args:
         parameters: [P], updated in place.
         gradient: [P], read at each step; may be shared with other replicas.
-        num_decayed: the first so many elements have weight decay.
-        layout: place of each tensor, for optimizers that depend on shapes (`needs_shapes`).
+        num_decayed: number of leading elements with weight decay.
+        layout: offset of each tensor, for optimizers that depend on shapes (`needs_shapes`).
         hidden: names of the matrices that Muon is for; see `hidden_matrices`.
     """
 
@@ -143,13 +143,13 @@ class InnerOptimizer:
             optimizer.state.clear()
         counted: dict[Tensor, dict[str, float]] = {piece: {} for piece in self._pieces}
         for name, value in without_plain_values(tensors).items():
-            place, _, key = name.partition(".")
-            piece, optimizer = self._pieces[int(place)], self._owners[int(place)]
+            index, _, key = name.partition(".")
+            piece, optimizer = self._pieces[int(index)], self._owners[int(index)]
             if is_in_group(key):
                 counted[piece][key] = value
             elif isinstance(value, Tensor):
                 own = value.clone() if copy else value
-                optimizer.state[piece][key] = own.to(_home_of(key, piece, optimizer))
+                optimizer.state[piece][key] = own.to(_device_of_state(key, piece, optimizer))
             else:
                 optimizer.state[piece][key] = value
         for numbers in self._numbers.values():
@@ -180,7 +180,7 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
     )
 
 
-def _home_of(key: str, piece: nn.Parameter, optimizer: Optimizer) -> torch.device:
+def _device_of_state(key: str, piece: nn.Parameter, optimizer: Optimizer) -> torch.device:
     """Return the device of a state: for step counts the CPU, unless a fused kernel reads them."""
     group = next(g for g in optimizer.param_groups if any(p is piece for p in g["params"]))
     if key == "step" and not (group.get("fused") or group.get("capturable")):

@@ -1,4 +1,4 @@
-"""Stores an optimizer's numbers and texts as JSON in one tensor, beside its other tensors.
+"""Stores an optimizer's numbers and texts as JSON in one tensor, next to its other tensors.
 
 Some optimizers, such as Schedule-Free and Prodigy, also keep counters in their parameter groups.
 """
@@ -20,7 +20,7 @@ SCHEDULED = ("lr", "momentum", "betas")  # values of an optimizer's groups that 
 
 
 class HasGroups(Protocol):
-    """An optimizer."""
+    """An optimizer with parameter groups."""
 
     param_groups: list[dict[str, Any]]
 
@@ -38,8 +38,8 @@ class GroupNumbers:
     def by_parameter(self) -> dict[Tensor, dict[str, float]]:
         """Return the changed numbers of each parameter's group, by names for `load`."""
         found: dict[Tensor, dict[str, float]] = {}
-        for place, group in enumerate(self._optimizer.param_groups):
-            first = self._first[place] if place < len(self._first) else {}
+        for index, group in enumerate(self._optimizer.param_groups):
+            first = self._first[index] if index < len(self._first) else {}
             now = _numbers(group)
             changed = {_IN_GROUP + name: now[name] for name in now if now[name] != first.get(name)}
             found |= dict.fromkeys(group["params"], changed)

@@ -1,4 +1,4 @@
-"""Threads that take turns, and of whose work the last one to come does all."""
+"""A barrier for threads that run one at a time; the last to arrive does the work of all."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ W = TypeVar("W")
 
 
 class Rendezvous(Generic[W]):
-    """Brings together the work of a number of threads, of which one goes on at a time.
+    """Collects the work of several threads, of which only one runs at a time.
 
     So torch's global state (random generators, the choice of attention) never changes under a
-    thread: others go on only while it waits in `do`.
+    thread: others run only while it waits in `do`.
 
     Args:
-        num_threads: how many there will be; each does all that it does within `turn`.
-        do_all: does the work that each of those who are left has brought.
+        num_threads: number of threads; each runs entirely within `turn`.
+        do_all: does the work that the remaining threads have submitted.
     """
 
     def __init__(self, num_threads: int, do_all: Callable[[Sequence[W]], None]) -> None:
         self._num_left = num_threads
         self._do_all = do_all
         self._changed = Condition()
-        self._brought: list[W] = []
-        self._num_done = 0  # times that all of it was done
+        self._submitted: list[W] = []
+        self._num_done = 0  # calls of `do_all` so far
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """Wait for one's turn, and take part until the end of the block."""
+        """Wait for this thread's turn, and take part until the end of the block."""
         with self._changed:
             try:
                 yield
@@ -39,18 +39,18 @@ class Rendezvous(Generic[W]):
                 self._do_if_all_are_here()
 
     def do(self, work: W) -> None:
-        """Return when the work is done, which is when all others have brought theirs or left."""
+        """Submit work, and wait until all other threads have submitted theirs or left."""
         mine = self._num_done
-        self._brought.append(work)
+        self._submitted.append(work)
         self._do_if_all_are_here()
         self._changed.wait_for(lambda: self._num_done > mine)
 
     def _do_if_all_are_here(self) -> None:
-        if self._brought and len(self._brought) == self._num_left:
-            brought = self._brought
-            self._brought = []
+        if self._submitted and len(self._submitted) == self._num_left:
+            submitted = self._submitted
+            self._submitted = []
             try:
-                self._do_all(brought)
+                self._do_all(submitted)
             finally:  # an error ends this thread; nobody waits for it
                 self._num_done += 1
                 self._changed.notify_all()

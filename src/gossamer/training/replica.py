@@ -21,7 +21,7 @@ class KeepsMoments(Protocol):
         """Return its moments and counters by name; not copies."""
 
     def load_state_tensors(self, tensors: dict[str, Tensor], *, copy: bool = True) -> None:
-        """Take over moments and counters; an empty dict starts afresh.
+        """Load moments and counters; an empty dict resets them.
 
         Without `copy` the tensors are the optimizer's own from now on.
         """
@@ -41,11 +41,11 @@ class Replica:
         steps_completed: inner steps done so far; the index of the next one.
         samples_completed: tokens or samples trained on so far.
         learning_rate: of the latest inner step.
-        slices: that it trains on now, and of how many: its batches are smaller by the others.
-        share_of_run: place in the schedule, from 0 to 1, where all learners share the run's tokens;
-            None: it goes by `steps_completed`.
-        model: what models must have in common that processes build by programs of their own: texts
-            by the name of a parameter or buffer, in order; empty where the recipe builds them.
+        slices: (working slices, all slices); batches shrink in that proportion.
+        share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
+            tokens; None: it goes by `steps_completed`.
+        model: a description of each parameter and buffer by name, in order, which must be equal in
+            all processes that build their own model; empty where the recipe builds it.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
     """
 

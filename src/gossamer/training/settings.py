@@ -23,9 +23,9 @@ _READ_BY = {
     "schedule_steps": ("schedule", ("cosine",)),
     "final_learning_rate": ("schedule", ("cosine",)),
 }
-_OF_A_MACHINE = ("device", "compile")  # workers of one run may differ in them
+_PER_HOST = ("device", "compile")  # workers of one run may differ in them
 # Part of a run's identity where they are set.
-_SINCE_LATER = ("precision", "accumulate", "tokens", "batch_sizes")
+_IN_IDENTITY_IF_SET = ("precision", "accumulate", "tokens", "batch_sizes")
 MUON_MOMENTUM = 0.95  # unless it is set
 
 
@@ -33,7 +33,7 @@ class Training(Settings):
     """Settings of the workers' training. The defaults suit the shipped text task.
 
     `batch_size` and `sequence_length` shape a recipe's task. A task that a program makes has its
-    own; others here are refused.
+    own, and different values here are refused.
     """
 
     workers: int = Field(8, ge=1, description="number of workers")
@@ -176,14 +176,14 @@ class Training(Settings):
         return self
 
     def steps_for_tokens(self, units_per_batch: int) -> int:
-        """Return the steps of each of the planned workers on `tokens`, where no others come."""
+        """Return the steps of each of the planned workers on `tokens`, if no others join."""
         batches = sum(self.batch_sizes or [self.batch_size] * self.workers) / self.batch_size
         return max(1, math.ceil((self.tokens or 0) / (batches * units_per_batch)))
 
     def share_of_batch(self, worker: int) -> tuple[int, int]:
         """Return the worker's batch size and the largest one; (1, 1) where all are equal.
 
-        Workers that come to a running run have the sizes of those that it began with.
+        Workers that join a running run reuse the sizes of the initial workers.
         """
         sizes = self.batch_sizes
         return (1, 1) if sizes is None else (sizes[worker % len(sizes)], self.batch_size)
@@ -191,11 +191,11 @@ class Training(Settings):
     def identity(self) -> dict[str, Any]:
         """Return the settings as JSON that processes and checkpoints of one run must share.
 
-        The device is a matter of each machine, and so is whether it compiles.
+        `device` and `compile` are left out: they may differ between hosts.
         """
         fields = type(self).model_fields
-        unused = {n for n in _SINCE_LATER if getattr(self, n) == fields[n].default}
-        values = self.model_dump(mode="json", exclude={*_OF_A_MACHINE, *unused})
+        unused = {n for n in _IN_IDENTITY_IF_SET if getattr(self, n) == fields[n].default}
+        values = self.model_dump(mode="json", exclude={*_PER_HOST, *unused})
         if is_own(self.optimizer):  # its file may lie elsewhere on another machine
             values["optimizer"] = self.optimizer.rpartition(":")[2]
         return values

@@ -12,8 +12,8 @@ from gossamer.errors import ConfigError
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
 
-# The settings that are obeyed here. One that is added later is refused until it is, too.
-_OBEYED = {
+# The settings that batched training supports. A new one is refused until it is listed here.
+_SUPPORTED = {
     "workers",
     "rounds",
     "batch_size",
@@ -35,7 +35,7 @@ _OBEYED = {
 
 
 def refuse_unbatched(training: Training) -> None:
-    """Raise `ConfigError` where inner training is asked for that only the loop can do."""
+    """Raise `ConfigError` for settings that only unbatched training supports."""
     if training.optimizer not in ("adamw", "sgd"):
         raise ConfigError(
             f"run.batched: replicas are computed together with the optimizers adamw and sgd; "
@@ -43,7 +43,7 @@ def refuse_unbatched(training: Training) -> None:
         )
     for name, field in type(training).model_fields.items():
         value = getattr(training, name)
-        if name not in _OBEYED and value != field.default:
+        if name not in _SUPPORTED and value != field.default:
             raise ConfigError(
                 f"run.batched: train.{name} = {value!r} is not possible where replicas are "
                 f"computed together; leave one of them out"

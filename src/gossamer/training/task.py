@@ -40,7 +40,7 @@ class Task(Protocol):
     def train_batch(self, worker: int, step: int) -> Batch:
         """The training batch of a worker's inner step (0-based); a pure function of both.
 
-        Where learners join a running run there are larger indices than it was planned with.
+        Learners that join a running run have indices beyond the planned number of workers.
         """
 
     def eval_batches(self) -> Iterable[Batch]:
@@ -52,7 +52,7 @@ class Prepares(Protocol):
     """A task that needs the run's settings before it starts, for example to split its data."""
 
     def prepare(self, *, num_workers: int, seed: int, num_steps: int) -> None:
-        """Called once before training; raises `ConfigError` where the run cannot be."""
+        """Prepare for a run, once before training; raise `ConfigError` if it is impossible."""
 
 
 @runtime_checkable
@@ -72,11 +72,11 @@ class Counts(Protocol):
 
     @property
     def unit(self) -> str:
-        """ "tokens" or "samples"."""
+        """The unit's name: "tokens" or "samples"."""
 
     @property
     def units_per_batch(self) -> int:
-        """Return how many of them one training batch holds."""
+        """Return the number of units in one training batch."""
 
 
 @runtime_checkable
@@ -101,12 +101,12 @@ class Exports(Protocol):
     """A task whose models other programs can load."""
 
     def export(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write a model's state dict into a folder that is there, with all that belongs to it."""
+        """Write a model's state dict and its companion files into an existing folder."""
 
 
 @runtime_checkable
 class Scores(Protocol):
-    """A task with metrics beside the loss."""
+    """A task with metrics in addition to the loss."""
 
     def metrics(self, model: nn.Module, batch: Batch) -> dict[str, float]:
         """Return metrics such as {"accuracy": 0.91} on one evaluation batch."""

@@ -49,19 +49,19 @@ class Corpus(ABC):
 
     @abstractmethod
     def identity(self) -> str:
-        """Return what is equal for equal texts only."""
+        """Return a string that identifies the texts, for the token cache."""
 
     @abstractmethod
     def pieces(self) -> Iterator[Piece]:
-        """All texts. Raises `ConfigError` where one cannot be read."""
+        """Yield the pieces of all texts. Raises `ConfigError` if one cannot be read."""
 
 
 @contextmanager
 def open_text(path: Path) -> Iterator[tuple[IO[bytes], Callable[[], int]]]:
-    """Open a text, which may be packed (.xz, .gz), as UTF-8 without a byte-order mark.
+    """Open a text, which may be compressed (.xz, .gz), as UTF-8 without a byte-order mark.
 
-    Also tells how many of the file's own bytes are read. Raises `ConfigError` where the file cannot
-    be read or unpacked, and for every `ValueError` within.
+    Also yields a function that returns the offset in the compressed file. Raises `ConfigError`
+    where the file cannot be read or unpacked, and for every `ValueError` within.
     """
     try:
         with path.open("rb") as raw:
@@ -87,13 +87,13 @@ def _in_utf8(file: IO[bytes]) -> IO[bytes]:
 
 
 def kind_of(path: Path) -> str:
-    """Return the suffix that says what a file holds, in small letters: not that of its packing."""
+    """Return a file's suffix in lower case, ignoring that of its compression."""
     suffix = path.suffix.lower()
     return Path(path.stem).suffix.lower() if suffix in PACKED else suffix
 
 
 def find_texts(path: Path) -> list[Path]:
-    """The file itself, or the text files in a folder and those below it, by name.
+    """Return `[path]` for a file, or all text files below a folder, sorted by name.
 
     Raises `ConfigError` where there are none.
     """
@@ -133,9 +133,10 @@ class TextFiles(Corpus):
         return " ".join(digests)
 
     def pieces(self) -> Iterator[Piece]:
-        """All texts, file by file."""
+        """Yield the pieces of all texts, file by file."""
         sizes = [path.stat().st_size for path in self.paths]
-        before, total = 0, max(1, sum(sizes))
+        before = 0
+        total = max(1, sum(sizes))
         for path, size in zip(self.paths, sizes, strict=True):
             for text, ends, read in self._read(path, size):
                 yield Piece(text, ends, (before + read) / total)
@@ -183,7 +184,8 @@ class TextFiles(Corpus):
 
 
 def _read_text(file: IO[bytes]) -> Iterator[tuple[str, bool]]:
-    piece, line = file.read(_PIECE_BYTES) + file.readline(), 1
+    piece = file.read(_PIECE_BYTES) + file.readline()
+    line = 1
     while piece:
         following = file.read(_PIECE_BYTES) + file.readline()
         yield decode(piece, first_line=line).replace("\r\n", "\n"), not following
@@ -191,7 +193,7 @@ def _read_text(file: IO[bytes]) -> Iterator[tuple[str, bool]]:
         piece = following
 
 
-def text_of(row: Mapping[str, Any], column: str, place: str) -> str:
+def text_of(row: Mapping[str, Any], column: str, where: str) -> str:
     """The text in a row; an empty one for null. Raises `ValueError` for anything else."""
     text = row.get(column)
     if text is None and column in row:
@@ -199,7 +201,7 @@ def text_of(row: Mapping[str, Any], column: str, place: str) -> str:
     if not isinstance(text, str):
         known = [name for name, value in row.items() if isinstance(value, str)]
         raise ValueError(
-            f"{place} has no text in the column {column!r}; set task.column to one that has "
+            f"{where} has no text in the column {column!r}; set task.column to one that has "
             f"({', '.join(known) or 'there is none'})"
         )
     return text
@@ -235,7 +237,7 @@ class HubTexts(Corpus):
         return f"{self._column} {self._rows._fingerprint}"
 
     def pieces(self) -> Iterator[Piece]:
-        """All rows."""
+        """Yield each row as one text."""
         for number, row in enumerate(self._rows, start=1):
             try:
                 text = text_of(row, self._column, f"row {number}")
@@ -244,7 +246,7 @@ class HubTexts(Corpus):
             yield Piece(text, True, number / len(self._rows))
 
 
-def check_column(column: str, known: Sequence[str], place: str) -> None:
+def check_column(column: str, known: Sequence[str], where: str) -> None:
     """Raise `ConfigError` where there is no such column."""
     if column not in known:
-        raise ConfigError(f"task.column: {place!r} has no {column!r}; {nearest(column, known)}")
+        raise ConfigError(f"task.column: {where!r} has no {column!r}; {nearest(column, known)}")

@@ -1,12 +1,12 @@
 """Labelled images from files: MNIST-style IDX and the binary version of CIFAR-10.
 
-Nothing is unpickled. What is read is kept, so that the runs of a comparison share it.
+Nothing is unpickled. Loaded images are cached, so that the runs of a comparison share it.
 
-IDX files, the format of MNIST and its many relatives.
+An IDX file, the format of MNIST and its relatives, holds:
 
-0, 0, type, number of dimensions     one byte each; type 8 is unsigned bytes
-sizes                                big-endian, four bytes each
-values                               row by row
+    0, 0, type, number of dimensions     one byte each; type 8 is unsigned bytes
+    sizes                                big-endian, four bytes each
+    values                               row by row
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _VALUES_MAX = 2**34  # more than any data set of this kind: a damaged header
 def read_idx(path: Path, num_dimensions: int) -> NDArray[np.uint8]:
     """The unsigned bytes of an IDX file, in its own shape; `.gz` is unpacked.
 
-    Raises `ConfigError` for a file that is missing, damaged, cut short, of another type or of other
+    Raises `ConfigError` for a file that is missing, damaged, truncated, of another type or of other
     than `num_dimensions` dimensions.
     """
     try:
@@ -114,7 +114,7 @@ class ImageFiles:
     paths: tuple[Path, ...]
 
     def load(self) -> tuple[LabelledImages, LabelledImages]:
-        """(train, test). Raises `ConfigError` for what is damaged or does not fit together."""
+        """Return (train, test). Raises `ConfigError` for damaged or mismatched files."""
         stamps = tuple((p, p.stat().st_mtime_ns, p.stat().st_size) for p in self.paths)
         return _load(self.kind, stamps)
 
@@ -122,8 +122,8 @@ class ImageFiles:
 def find_images(data: str) -> ImageFiles:
     """The files of "digits" (shipped), "fashion-mnist" (where installed) or of a folder.
 
-    A folder holds the four files of MNIST, packed or not, or the six of CIFAR-10's binary version.
-    Raises `ConfigError`.
+    A folder holds the four files of MNIST, compressed or not, or the six of CIFAR-10's binary
+    version. Raises `ConfigError`.
     """
     if data == "digits":
         folder = Path(str(resources.files("gossamer"))) / "data" / "digits"
@@ -138,9 +138,9 @@ def find_images(data: str) -> ImageFiles:
     else:
         folder = Path(data)
     _refuse_unreadable(folder, data)
-    for place in (folder, folder / "cifar-10-batches-bin"):
-        if (place / CIFAR_TEST).is_file():
-            return ImageFiles("cifar", _cifar_paths(place))
+    for candidate in (folder, folder / "cifar-10-batches-bin"):
+        if (candidate / CIFAR_TEST).is_file():
+            return ImageFiles("cifar", _cifar_paths(candidate))
     found = [_idx_path(folder, part) for part in _IDX_PARTS]
     paths = [path for path in found if path is not None]
     if len(paths) == len(_IDX_PARTS):
@@ -155,7 +155,7 @@ def find_images(data: str) -> ImageFiles:
 
 
 def _refuse_unreadable(folder: Path, data: str) -> None:
-    """Refuse what is no folder, and the version of CIFAR-10 that would have to be unpickled."""
+    """Refuse a path that is no folder, and the pickled version of CIFAR-10."""
     if folder.is_file():
         raise ConfigError(f"data {data!r} is a file; give the folder that holds the unpacked files")
     if not folder.is_dir():
@@ -192,7 +192,7 @@ def _cifar_paths(folder: Path) -> tuple[Path, ...]:
 def _load(
     kind: str, stamps: tuple[tuple[Path, int, int], ...]
 ) -> tuple[LabelledImages, LabelledImages]:
-    """Times and sizes of the files are there to notice a change."""
+    """Read (train, test). The files' times and sizes are part of the cache's key."""
     paths = [path for path, _, _ in stamps]
     if kind == "cifar":
         parts = [_read_cifar(path) for path in paths]
@@ -222,7 +222,7 @@ def _read_pair(images: Path, labels: Path) -> LabelledImages:
 
 
 def _read_cifar(path: Path) -> LabelledImages:
-    """Records of a label and an image, channel by channel."""
+    """Read a CIFAR-10 file: records of a label and an image, channel by channel."""
     content = np.frombuffer(path.read_bytes(), dtype=np.uint8)
     if len(content) == 0 or len(content) % _CIFAR_RECORD:
         raise ConfigError(

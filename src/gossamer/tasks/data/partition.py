@@ -34,14 +34,14 @@ def split_iid(num_samples: int, num_workers: int, seed: int) -> list[Indices]:
     if num_samples < num_workers:
         raise ConfigError(f"{num_samples} samples are too few for {num_workers} workers")
     order = permutation(num_samples, seed, "split")
-    cuts = [num_samples * worker // num_workers for worker in range(num_workers + 1)]
-    return [order[cuts[w] : cuts[w + 1]] for w in range(num_workers)]
+    bounds = [num_samples * worker // num_workers for worker in range(num_workers + 1)]
+    return [order[bounds[w] : bounds[w + 1]] for w in range(num_workers)]
 
 
 def split_dirichlet(
     labels: Indices, num_workers: int, concentration: float, seed: int, *, samples_min: int = 1
 ) -> list[Indices]:
-    """Each class is divided by shares drawn from a Dirichlet distribution of its own.
+    """Split each class among the workers by shares drawn from a Dirichlet distribution.
 
     The protocol of T.-M. Hsu, H. Qi and M. Brown, arXiv:1909.06335, in the form in which the shares
     are those of a class over the workers. Small concentrations give each worker few classes, large
@@ -80,8 +80,8 @@ def _divide(
         source = stream(*key, "shares", label)
         logs = [_log_gamma_variate(concentration, source) for _ in range(num_workers)]
         shares = np.exp(np.array(logs) - max(logs))
-        cuts = np.floor(len(members) * np.cumsum(shares / shares.sum())).astype(np.int64)
-        for worker, part in enumerate(np.split(members, cuts[:-1])):
+        bounds = np.floor(len(members) * np.cumsum(shares / shares.sum())).astype(np.int64)
+        for worker, part in enumerate(np.split(members, bounds[:-1])):
             parts[worker].append(part)
     return [np.concatenate(part) for part in parts]
 

@@ -1,4 +1,4 @@
-"""Language modelling on one long sequence of ids (bytes or tokens), cut into a shard per worker."""
+"""Language modelling on one long sequence of ids (bytes or tokens), with a shard per worker."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class SequenceTask(ABC):
     *Held out* are 20 blocks in the middle of 20 equal stretches of the text, 5 % of it (more, up to
     25 %, where a short text needs it for `eval_sequences`). A collection such as Shakespeare's is
     ordered by title: its tail would be a single play, while blocks spread evenly see all of them.
-    What lies between the blocks is joined and cut into `num_workers` contiguous shards.
+    What lies between the blocks is joined and split into `num_workers` contiguous shards.
 
     Args:
         batch_size: sequences in a worker's batch.
@@ -93,7 +93,7 @@ class SequenceTask(ABC):
         return self.batch_size * self.sequence_length
 
     def prepare(self, *, num_workers: int, seed: int, num_steps: int) -> None:
-        """Cut the training text into `num_workers` shards. `num_steps` may exceed an epoch.
+        """Split the training text into `num_workers` shards. `num_steps` may exceed an epoch.
 
         Raises `ConfigError` where a shard would not hold a single sequence.
         """
@@ -107,10 +107,10 @@ class SequenceTask(ABC):
                 f"each, but one sequence takes {needed}; use at most {len(text) // needed} workers"
                 + (f" or {fitting}" if size > 1 else "")
             )
-        cuts = [len(text) * index // num_workers for index in range(num_workers + 1)]
+        bounds = [len(text) * index // num_workers for index in range(num_workers + 1)]
         self.shards = [
             Shard(text[start:stop], start, self.sequence_length, (seed, index))
-            for index, (start, stop) in enumerate(pairwise(cuts))
+            for index, (start, stop) in enumerate(pairwise(bounds))
         ]
         self._newcomers.clear()
 
@@ -122,7 +122,7 @@ class SequenceTask(ABC):
     def train_batch(self, worker: int, step: int) -> Tensor:
         """Batch int64 [B, T + 1] of a worker's `step`; depends on seed, worker and step only.
 
-        Workers that come to a running run read the shards of those that it began with, each in an
+        Workers that join a running run read the shards of the initial workers, each in an
         order of its own.
         """
         if not self.shards:
@@ -132,7 +132,7 @@ class SequenceTask(ABC):
         return shard.sequences(first, first + self.batch_size)
 
     def _shared(self, worker: int) -> Shard:
-        """Return the shard of a worker that the text was not cut for."""
+        """Return the shard of a worker that the text was not split for."""
         if worker not in self._newcomers:
             first = self.shards[worker % len(self.shards)]
             key = (first.key[0], worker)
@@ -201,7 +201,8 @@ class Spliced:
         if not isinstance(key, slice):
             return self._whole[key + self._shifts[np.searchsorted(self._ends, key, side="right")]]
         first, last, _ = slice(key.start, key.stop).indices(len(self))
-        pieces, begin = [], 0
+        pieces = []
+        begin = 0
         for start, stop in self._stretches:
             end = begin + stop - start
             pieces.append((start + max(first - begin, 0), stop - max(end - last, 0)))
@@ -271,7 +272,7 @@ def split_text(
 class Shard:
     """One worker's part of the training text, read in seeded epochs.
 
-    An epoch cuts the shard into windows of T + 1 ids, T apart, so that no id is predicted twice,
+    An epoch splits the shard into windows of T + 1 ids, T apart, so that no id is predicted twice,
     and orders them at random. Where the first begins changes with the epoch.
 
     Args:
@@ -302,7 +303,8 @@ class Shard:
             source = stream(*self.key, "windows", epoch).bit_generator
             shift = int(source.random_raw()) % min(spare, self.sequence_length)
             order = np.argsort(source.random_raw(self.num_windows), kind="stable")
-            self._epoch, self._starts = epoch, shift + order * self.sequence_length
+            self._epoch = epoch
+            self._starts = shift + order * self.sequence_length
         return self._starts
 
     def sequences(self, first: int, stop: int) -> Tensor:

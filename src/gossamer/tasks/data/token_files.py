@@ -28,7 +28,7 @@ from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_a
 TOKENS = "tokens.bin"
 _FORMAT = "2"  # changes where the same texts and tokenizer would give other tokens
 _BATCH_CHARACTERS = 1 << 20  # tokenized at once, on all cores
-_QUIET_BATCHES = 10  # what takes no longer shows nothing where stderr is no terminal
+_QUIET_BATCHES = 10  # batches before progress is printed, if stderr is no terminal
 
 
 def cache_folder() -> Path:
@@ -50,14 +50,14 @@ def tokenize(corpus: Corpus, tokenizer: Tokenizer) -> Path:
     """
     about = "\n".join([_FORMAT, tokenizer.digest, corpus.identity()])
     folder = cache_folder() / hashlib.sha256(about.encode()).hexdigest()[:32]
-    if _is_whole(folder):
+    if _is_valid(folder):
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _alone(folder):
+        with _locked(folder):
             for left in folder.parent.glob(f".{folder.name}.*.partial"):  # by a killed process
                 shutil.rmtree(left, ignore_errors=True)
-            if not _is_whole(folder):  # another process may have made it meanwhile
+            if not _is_valid(folder):  # another process may have made it meanwhile
                 _make(folder, corpus, tokenizer)
     except OSError as error:
         raise OSError(
@@ -72,7 +72,7 @@ def open_tokens(folder: Path) -> NDArray[Any]:
     return np.memmap(folder / TOKENS, dtype=read_sealed(folder)["dtype"], mode="r")
 
 
-def _is_whole(folder: Path) -> bool:
+def _is_valid(folder: Path) -> bool:
     try:
         read_sealed(folder)
     except CheckpointError:  # not there, or damaged: made anew
@@ -82,22 +82,22 @@ def _is_whole(folder: Path) -> bool:
 
 def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer) -> None:
     dtype = "<u2" if tokenizer.size <= 1 << 16 else "<u4"
-    with written_atomically(folder) as aside:
+    with written_atomically(folder) as temporary:
         digest = hashlib.sha256()
-        with (aside / TOKENS).open("wb") as file:
+        with (temporary / TOKENS).open("wb") as file:
             for ids in _tokens_of(corpus, tokenizer):
                 written = np.array(ids, dtype=dtype).tobytes()
                 digest.update(written)
                 file.write(written)
             if file.tell() == 0:
                 raise ConfigError("the data has no text in it")
-        seal(aside, {"dtype": dtype, "sha256": digest.hexdigest()})
+        seal(temporary, {"dtype": dtype, "sha256": digest.hexdigest()})
 
 
 def _tokens_of(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[list[int]]:
     """Yield the tokens of all texts, each with its end token, and show the progress."""
     console = Console(stderr=True)
-    told = 0
+    tenths_shown = 0
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
         bar = progress.add_task("tokenizing the texts", total=1.0)
         for number, pieces in enumerate(_in_batches(corpus.pieces())):
@@ -106,25 +106,31 @@ def _tokens_of(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[list[int]]:
                 yield [*ids, tokenizer.end] if piece.ends and piece.text else ids
             done = pieces[-1].done
             progress.update(bar, completed=done)
-            if not console.is_terminal and number >= _QUIET_BATCHES and int(10 * done) > told:
-                told = int(10 * done)
+            if (
+                not console.is_terminal
+                and number >= _QUIET_BATCHES
+                and int(10 * done) > tenths_shown
+            ):
+                tenths_shown = int(10 * done)
                 console.print(f"tokenizing the texts: {done:.0%}")
 
 
 def _in_batches(pieces: Iterator[Piece]) -> Iterator[list[Piece]]:
-    batch, size = list[Piece](), 0
+    batch: list[Piece] = []
+    size = 0
     for piece in pieces:
         batch.append(piece)
         size += len(piece.text) + 1
         if size >= _BATCH_CHARACTERS:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
 
 @contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _locked(folder: Path) -> Iterator[None]:
     """Let one process at a time write `folder`; the others report that they wait."""
     with folder.with_name(f"{folder.name}.lock").open("w") as file:
         try:

@@ -18,8 +18,8 @@ from gossamer.utils.text_files import read_json_table
 FILE = "tokenizer.json"
 # Candidates for the token that ends a text, if the files do not name it.
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
-# Files beside it that belong to the tokenizer.
-_BESIDE = (
+# Other files of a tokenizer, in the same folder.
+_COMPANION_FILES = (
     *("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
     *("chat_template.jinja", "vocab.json", "merges.txt", "tokenizer.model", "spiece.model"),
 )
@@ -43,7 +43,7 @@ class Tokenizer:
     """A tokenizer. Raises `ConfigError` if the file holds none.
 
     Args:
-        path: of a `tokenizer.json`; the files beside it say which token ends a text.
+        path: of a `tokenizer.json`; the other files in its folder say which token ends a text.
     """
 
     def __init__(self, path: Path) -> None:
@@ -59,9 +59,9 @@ class Tokenizer:
         self.end: int = self._library.token_to_id(self.end_token)
 
     def _find_end(self) -> str:
-        for name in _BESIDE[:2]:
-            if (beside := self.path.with_name(name)).is_file():
-                token = read_json_table(beside).get("eos_token")
+        for name in _COMPANION_FILES[:2]:
+            if (companion := self.path.with_name(name)).is_file():
+                token = read_json_table(companion).get("eos_token")
                 text = token.get("content") if isinstance(token, dict) else token
                 if isinstance(text, str) and self._library.token_to_id(text) is not None:
                     return text
@@ -104,12 +104,12 @@ class Tokenizer:
                 yield piece
 
     def copy_to(self, folder: Path) -> None:
-        """Copy it to a model's folder, where `AutoTokenizer` finds it."""
+        """Copy the tokenizer's files to a model's folder, where `AutoTokenizer` finds them."""
         shutil.copyfile(self.path, folder / FILE)
-        for name in _BESIDE:
-            if (beside := self.path.with_name(name)).is_file():
-                shutil.copyfile(beside, folder / name)
-        about = folder / _BESIDE[0]
+        for name in _COMPANION_FILES:
+            if (companion := self.path.with_name(name)).is_file():
+                shutil.copyfile(companion, folder / name)
+        about = folder / _COMPANION_FILES[0]
         if not about.is_file():
             settings = {
                 "tokenizer_class": "PreTrainedTokenizerFast",

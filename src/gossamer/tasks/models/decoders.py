@@ -98,7 +98,7 @@ class OwnLlama(Decoder):
         return model(ids)  # type: ignore[no-any-return]  # a Module's call is Any
 
     def write(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write it as a `LlamaForCausalLM`, which rotates the same pairs of values."""
+        """Write the model as a `LlamaForCausalLM`, which rotates the same pairs of values."""
         tied = self.shape.tie_embeddings
         named = {
             llama_name(name): value.detach().cpu().contiguous()
@@ -111,7 +111,8 @@ class OwnLlama(Decoder):
 
     def read(self, folder: Path) -> nn.Module:
         """The model that `write` has written."""
-        weights, model = load_file(folder / WEIGHTS), Llama(self.shape)
+        weights = load_file(folder / WEIGHTS)
+        model = Llama(self.shape)
         own = {n: weights[llama_name(n)] for n, _ in model.named_parameters()}
         model.load_state_dict(own, strict=False)  # a tied weight is stored once
         return model
@@ -229,7 +230,7 @@ class Pretrained(Decoder):
         return model(input_ids=ids, use_cache=False).logits  # type: ignore[no-any-return]  # as above
 
     def write(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write it with `transformers`."""
+        """Write the model with `transformers`."""
         with torch.random.fork_rng(devices=[]), _quiet(self._library):
             model = self._library.AutoModelForCausalLM.from_config(self._config).float()
             model.load_state_dict(state, strict=False)  # a tied weight may be stored once

@@ -191,7 +191,7 @@ class TransformerBlock(nn.Module):
 
 
 def _drawn(weight: Tensor, *, std: float) -> Tensor:
-    """Fill it, unless it has no storage: for that PyTorch would import its compiler."""
+    """Initialise a weight, unless it is on the meta device: that would import the compiler."""
     return weight if weight.is_meta else nn.init.normal_(weight, std=std)
 
 

@@ -102,7 +102,7 @@ class ResNet(nn.Module):
 
 
 class BasicBlock(nn.Module):
-    """Two convolutions of 3 x 3 beside a shortcut, which is projected where the shape changes."""
+    """Two convolutions of 3 x 3 and a shortcut, which is projected where the shape changes."""
 
     def __init__(self, num_inputs: int, num_outputs: int, stride: int, norm: Norm) -> None:
         super().__init__()
