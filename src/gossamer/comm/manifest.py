@@ -1,7 +1,7 @@
 """The tensors of a state as a joiner gets them: of which types, and in which parts.
 
 Values that differ between workers are sent with fewer bits. Values that all workers hold alike are
-sent as they are, unless the method rounds them on all workers afterwards (`round_as_sent_`).
+sent as they are, unless the method rounds them on all workers afterwards (`comm.rounding`).
 """
 
 from __future__ import annotations

@@ -20,9 +20,8 @@ Symbols     paper    here                  unit / shape     default  where the d
             mu       outer_momentum        -                0.9      the paper
 
 Departures  None in the update. A broken all-reduce is repeated whole. With a codec a joiner gets
-            theta in 24 bits, v in bf16, and no first moment of Adam. Before its first outer step
-            all workers round theta and v in the same way, once, so that they hold the same bits:
-            theta changes by at most 2^-16 of its size.
+            theta and v in fewer bits, and all workers then round theirs alike, once: theta changes
+            by at most 2^-16 of its size (`gossamer.comm.rounding`).
 
 Reduces to  local_sgd      when lr = 1 and mu = 0
             any FG-DiLoCo  with mix2 = "global": there Mix1 averages equal vectors
@@ -44,41 +43,21 @@ from functools import partial
 from typing import ClassVar
 
 import torch
-from torch import Tensor
 
-from gossamer.comm.agreement import Flag
 from gossamer.comm.buffers import synchronise_buffers
-from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.manifest import Writing, round_as_sent_
+from gossamer.comm.manifest import Writing
+from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState, average_outer_gradient
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.replica import Replica
 
-# With a byte for Adam's second moment these are six bytes a parameter. The first moment is of the
-# donor's last ten batches, and the joiner soon has its own.
-_ROUNDED: dict[str, Writing] = {
-    "parameters": "fp24",
-    "state.momentum": "bf16",
-    "moments.*.exp_avg": "zero",
-}
-
 
 @dataclass(kw_only=True)
-class DiLoCoState(MethodState):
-    """The last agreed parameters [P] and the outer momentum [P]; equal on all workers.
-
-    `is_rounded`: they are a donor's with fewer bits, and the others have yet to round theirs.
-    """
+class DiLoCoState(AnchorState):
+    """theta (`anchor`) and v (`momentum`), each [P]; equal on all workers."""
 
     equals_parameters: ClassVar[tuple[str, ...]] = ("anchor",)
-
-    anchor: Tensor
-    momentum: Tensor
-    is_rounded: bool = False
-
-    def note_rounded(self) -> None:
-        self.is_rounded = True
 
 
 class DiLoCo(Method):
@@ -97,7 +76,7 @@ class DiLoCo(Method):
     @property
     def rounded_for_joiners(self) -> dict[str, Writing]:
         rounds = self.compresses and type(self).run is DiLoCo.run  # another loop would not
-        return (_ROUNDED if rounds else {}) | super().rounded_for_joiners
+        return (ROUNDED_ANCHOR if rounds else {}) | super().rounded_for_joiners
 
     def init(self, replica: Replica) -> DiLoCoState:
         start = replica.parameters
@@ -111,14 +90,9 @@ class DiLoCo(Method):
             delta = ctx.scratch()
             await ctx.compute(torch.sub, state.anchor, replica.parameters, out=delta)
             again = partial(torch.sub, state.anchor, replica.parameters, out=delta)
-            rounded = Flag(state.is_rounded) if self.compresses else None
-            agreed = await all_reduce_until_complete(
-                ctx, round_, "outer", delta, again=again, flag=rounded
+            agreed = await average_outer_gradient(
+                ctx, round_, state, delta, again=again, compresses=self.compresses
             )
-            if rounded is not None and rounded.is_set:  # by a joiner
-                await ctx.compute(round_as_sent_, state.anchor, _ROUNDED["parameters"])
-                await ctx.compute(round_as_sent_, state.momentum, _ROUNDED["state.momentum"])
-                state.is_rounded = False
             await ctx.compute(
                 nesterov_step_,
                 state.anchor,

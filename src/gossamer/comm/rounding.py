@@ -1,0 +1,74 @@
+"""Rounding of an anchor and its outer momentum, so that a joiner receives them in fewer bits.
+
+All workers of DiLoCo hold the same bits of both. With a codec a donor sends them rounded, which
+halves the state transfer. The joiner sets a flag in its first vote; on that flag all workers round
+their own in the same way, once, before the outer step, and so hold the same bits again. A run
+without a joiner never rounds. The anchor changes by at most 2^-16 of its size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from gossamer.comm.agreement import Flag
+from gossamer.comm.collectives import all_reduce_until_complete
+from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.manifest import Writing, round_as_sent_
+
+ROUNDED_ANCHOR: dict[str, Writing] = {
+    "parameters": "fp24",
+    "state.momentum": "bf16",
+    "moments.*.exp_avg": "zero",
+}
+"""The formats in which a joiner receives an `AnchorState`, for `Method.rounded_for_joiners`.
+
+With a byte for Adam's second moment these are six bytes a parameter. The first moment is of the
+donor's last ten batches, and the joiner soon has its own.
+"""
+
+
+@dataclass(kw_only=True)
+class AnchorState(MethodState):
+    """A state that is equal on all workers, and that a joiner may receive rounded.
+
+    Args:
+        anchor: the last agreed parameters [P].
+        momentum: the outer momentum [P].
+        is_rounded: both are a donor's with fewer bits, and the others have yet to round theirs.
+    """
+
+    anchor: Tensor
+    momentum: Tensor
+    is_rounded: bool = False
+
+    def note_rounded(self) -> None:
+        self.is_rounded = True
+
+
+async def average_outer_gradient(
+    ctx: Context,
+    round_: Round,
+    state: AnchorState,
+    delta: Tensor,
+    *,
+    again: Callable[[], object],
+    compresses: bool,
+) -> Round:
+    """All-reduce `delta` in place, and round `state` if a member has received it rounded.
+
+    Args:
+        again: see `all_reduce_mean`.
+        compresses: `Method.compresses`. If false, joiners get exact values, and votes have no flag.
+
+    Returns and raises as `all_reduce_until_complete`.
+    """
+    flag = Flag(state.is_rounded) if compresses else None
+    agreed = await all_reduce_until_complete(ctx, round_, "outer", delta, again=again, flag=flag)
+    if flag is not None and flag.is_set:
+        await ctx.compute(round_as_sent_, state.anchor, ROUNDED_ANCHOR["parameters"])
+        await ctx.compute(round_as_sent_, state.momentum, ROUNDED_ANCHOR["state.momentum"])
+        state.is_rounded = False
+    return agreed
