@@ -10,6 +10,9 @@
 | `topk:SHARE` | 64 per value kept | the values left out |
 
 Blocks of another size are written "int4:256".
+
+`base` has the interface, `floats`, `blocks` and `sparse` the codecs, `registry` and `payloads` find
+them by name, and `logarithm` encodes a joiner's moments. May import `training` and `errors`.
 """
 
 from gossamer.codec.base import Codec

@@ -1,7 +1,11 @@
 """The interface between a method and the simulator or cluster that runs it.
 
-A method sees one worker's `Context` and nothing else. The simulated world and the cluster world
-each implement it; no method, collective, mixer or outer optimizer knows which one it has.
+A method sees one worker's `Context` and nothing else. It has one implementation,
+`gossamer.runtime.context`, to which the simulator and the cluster runtime each give a transport and
+a trainer. No method, collective, mixer or outer optimizer knows which of the two runs it.
+
+A method's result depends only on the seed, the data and the answers of its context, in their order.
+So a new method of `Context` must report its answer to the recorder, or replays differ.
 
 Ownership: from `send` until it is delivered a payload belongs to the transfer, and the sender does
 not write to it. What a receiver gets is its own. The simulator checks both.

@@ -1,0 +1,9 @@
+"""Measurements of a run's replicas: their loss, and how much they disagree.
+
+- `replicas`, `settings`: what is measured at a boundary, and the recipe's `[measure]` section.
+- `consensus`, `divergence`: distances between parameters (L2) and predictions (Jensen-Shannon).
+- `sensitivity`: the blocks of a model that cause the disagreement.
+- `round_complexity`: the rounds that convex methods need in theory.
+
+May import `mixing`, `training` and the layers below them; never `comm`.
+"""

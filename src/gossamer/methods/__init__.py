@@ -1,4 +1,10 @@
-"""The methods, by the names that recipes use, and the papers' named variants."""
+"""The methods, by the names that recipes use, and the papers' named variants.
+
+Each method is one module with a subclass of `base.Method`; `diloco` is the one to read first, and
+`rivals` has the baselines. A method may import `comm`, `mixing`, `outer`, the interfaces of
+`training`, `settings` and `errors`; never a runtime, a clock or unseeded random numbers. Only
+`base` imports `codec`: a method declares in `sends` which payloads may be encoded.
+"""
 
 from __future__ import annotations
 

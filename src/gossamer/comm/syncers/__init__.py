@@ -1,0 +1,12 @@
+"""Communication of methods with syncers: servers that merge what learners send in time.
+
+- `letters`: messages that belong to no round, and of which only the newest counts.
+- `quorum`, `reports`: when a merge stops waiting, and whom it asks.
+- `shards`: several syncers that divide the fragments or the learners.
+- `token_budget`: runs that end after a number of tokens.
+
+A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
+It saves its state after each merge and before it sends the result, and restarts from that state.
+
+May import the rest of `comm`, and what that may.
+"""

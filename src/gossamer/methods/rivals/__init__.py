@@ -1,1 +1,4 @@
-"""Published methods to compare with. Recipes and `gossamer.methods` have them as all others."""
+"""Published methods to compare with; recipes and `gossamer.methods` offer them like all others.
+
+They follow the import rules of `methods`, and only the list of all methods imports them.
+"""
