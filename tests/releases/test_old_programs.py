@@ -42,6 +42,18 @@ def test_old_attributes_and_modules_mean_what_they_meant() -> None:
     assert gm.FactoredGossip().overlaps and not gm.FactoredGossip(mix1="none").overlaps
 
 
+def test_renamed_names_of_comm_keep_their_released_names() -> None:
+    from gossamer.comm.coding import EncodedVector, Written
+    from gossamer.comm.shown import PeerView, Shown
+    from gossamer.comm.state import places_of, tensors_by_name
+    from gossamer.comm.syncers.letters import NOTHING, Letter
+    from gossamer.runtime.mailbox import Incoming, Parcel
+
+    assert (Written, Shown, Parcel) == (EncodedVector, PeerView, Incoming)
+    assert places_of is tensors_by_name
+    assert Letter(0, 1, (), NOTHING, b"id").life == b"id"
+
+
 def test_a_state_may_have_a_residual_of_its_own() -> None:
     @dataclass
     class Own(MethodState):

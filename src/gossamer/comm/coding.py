@@ -276,6 +276,9 @@ class EncodedVector:
                 part.residual.copy_(residual)
 
 
+Written = EncodedVector  # its name in earlier releases
+
+
 def joined(parts: Sequence[EncodedVector]) -> EncodedVector:
     """Parts one behind the other, in copies."""
     values = torch.cat([part.values for part in parts])

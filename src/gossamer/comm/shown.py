@@ -103,3 +103,6 @@ class PeerView:
         if self._written.pieces and not theirs.is_meta:
             theirs.sub_(self.decoded).add_(self._written.values)
         return theirs
+
+
+Shown = PeerView  # its name in earlier releases

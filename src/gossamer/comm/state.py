@@ -121,6 +121,9 @@ def tensors_by_name(replica: Replica, tensors: Mapping[str, Tensor]) -> dict[str
     }
 
 
+places_of = tensors_by_name  # its name in earlier releases
+
+
 def moments_of(replica: Replica) -> dict[str, Tensor]:
     """Return the inner optimizer's tensors in the order of their names; not copies.
 

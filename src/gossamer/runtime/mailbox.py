@@ -47,6 +47,9 @@ class Incoming:
         return 0
 
 
+Parcel = Incoming  # its name in earlier releases
+
+
 @dataclass(slots=True)
 class Average:
     """An average that this worker takes part in; see `Context.averaging`.

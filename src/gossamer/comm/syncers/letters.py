@@ -65,7 +65,7 @@ class Letter:
         step: larger ones are newer.
         note: small numbers that say what the payload is; they are there without numerics too.
         payload: the receiver's own.
-        life: of its sender's process, between machines.
+        process_id: of its sender's process; empty in the simulator.
     """
 
     src: int
@@ -73,6 +73,11 @@ class Letter:
     note: tuple[int, ...]
     payload: Tensor
     process_id: bytes = b""
+
+    @property
+    def life(self) -> bytes:
+        """Return `process_id`, under its name in earlier releases."""
+        return self.process_id
 
 
 class Mail(Protocol):
