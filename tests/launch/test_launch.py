@@ -330,7 +330,7 @@ def supervise(
     starter = FakeStarter(codes, stops=stops)
     supervisor = Supervisor(
         starter.start, list(codes), restarts=restarts, pauses_s=(0.001, 0.002),
-        tell=lambda worker, kind, fields: told.append((worker, kind, fields)),
+        emit=lambda worker, kind, fields: told.append((worker, kind, fields)),
     )  # fmt: skip
     return supervisor, starter, told
 
@@ -375,7 +375,7 @@ async def test_who_dies_is_started_again_until_it_has_finished() -> None:
     assert ["memory runs out" in d["last_words"] for d in died] == [True, False]
     assert [d["restarts_left"] for d in died] == [2, 1]
     assert [d["pause_s"] for d in died] == [0.001, 0.002]
-    assert {w: life.state for w, life in supervisor.lives.items()} == dict.fromkeys(
+    assert {w: record.state for w, record in supervisor.workers.items()} == dict.fromkeys(
         (0, 1), "finished"
     )
 
@@ -385,7 +385,7 @@ async def test_restarts_are_bounded() -> None:
     await supervisor.run()
     assert starter.started.count(1) == 3
     assert told[-1][:2] == (1, "given_up")
-    assert supervisor.lives[1].state == "given up"
+    assert supervisor.workers[1].state == "given up"
 
 
 async def test_who_is_refused_is_not_started_again_and_ends_the_others() -> None:

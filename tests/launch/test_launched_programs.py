@@ -21,7 +21,7 @@ from gossamer.commands.status import _certificates_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
-from gossamer.launch.resources import Needs, _issued, resources_of
+from gossamer.launch.resources import Needs, _issue_certificates, resources_of
 from gossamer.membership.records import MemberRecord
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
@@ -137,7 +137,7 @@ def test_each_mistake_is_named_and_leaves_nothing(
 def test_programs_that_die_leave_no_advice_that_cannot_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nobody can go on without a checkpoint, and nobody forgot to call `gossamer.join`."""
+    """Nobody can continue without a checkpoint, and nobody forgot to call `gossamer.join`."""
     monkeypatch.chdir(tmp_path)
     changed = ["--set", "cluster.restarts=0", "--out", "run"]
     assert cli.run(["launch", *ASKED, *changed, "--", "false"]) == 3
@@ -226,7 +226,7 @@ def test_without_a_launcher_an_address_is_needed(monkeypatch: pytest.MonkeyPatch
 def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) -> None:
     """Also for those that join it later."""
     for workers in (1, 2):
-        folder = _issued(tmp_path / "certs", Needs(workers, syncers=1))
+        folder = _issue_certificates(tmp_path / "certs", Needs(workers, syncers=1))
     for name in ("coordinator", "worker-0", "worker-1", "syncer-0"):
         Credentials.load(folder, name)
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from gossamer.recipe.loading import Recipe
 
-# What such a run can be told by --set.
+# The settings that --set can change in such a run.
 SETTINGS = (
     "seed",
     "train.batch_sizes",

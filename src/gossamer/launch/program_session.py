@@ -36,7 +36,7 @@ from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, worker_folder
 from gossamer.utils.units import format_workers
 
-PATIENCE_S = 10.0  # for programs that have done the last round, before it is said who is waited for
+PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
 
 
 class LaunchedProgram(Settings):
@@ -73,8 +73,8 @@ class ProgramPlan:
     """A run to launch.
 
     Args:
-        folder: the run's.
-        run_id: of the run to go on with; None: a new one.
+        folder: the run's folder.
+        run_id: of the run to resume; None: a new one.
     """
 
     asked: LaunchedProgram
@@ -83,7 +83,7 @@ class ProgramPlan:
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
-    """Make the folder of a run. Raises `ConfigError` where it cannot be.
+    """Create the folder of a new run. Raises `ConfigError` for wrong settings or a used folder.
 
     Args:
         given: fields of `LaunchedProgram`.
@@ -101,7 +101,7 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
         out = claim_next(recipe.method.name)
     else:
         claim_folder(out)
-    _write_about(out, asked)
+    _write_settings(out, asked)
     return ProgramPlan(asked, out)
 
 
@@ -131,16 +131,16 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     asked.resolved()  # which refuses before anything is changed, as does the lock
     FolderLock(folder).release()
     clear(folder)
-    _write_about(folder, asked)
+    _write_settings(folder, asked)
     return ProgramPlan(asked, folder, start[0])
 
 
-def _write_about(folder: Path, asked: LaunchedProgram) -> None:
+def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
     write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
 
 
 def run_program(plan: ProgramPlan) -> dict[str, Any]:
-    """Carry a run out; its summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+    """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
     asked, folder = plan.asked, plan.folder
     recipe, _ = asked.resolved()
     lock = FolderLock(folder)
@@ -154,7 +154,7 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
                 recipe.cluster,
                 folder,
             ),
-            lambda places, view: ProgramSession(plan, places, view),
+            lambda resources, view: ProgramSession(plan, resources, view),
         )
     except ConfigError:
         if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
@@ -181,37 +181,39 @@ class ProgramSession(Session):
     stopping = "stopping the programs (again: at once)"
     too_late = "killed, as they did not end in time"
 
-    def __init__(self, plan: ProgramPlan, places: Resources, view: ClusterView) -> None:
-        self._plan, (recipe, configuration) = plan, plan.asked.resolved()
+    def __init__(self, plan: ProgramPlan, resources: Resources, view: ClusterView) -> None:
+        self._plan = plan
+        recipe, configuration = plan.asked.resolved()
         settings = coordinator_of(
             recipe,
             configuration,
             store=plan.folder / STORE,
-            listen=places.listen,
+            listen=resources.listen,
             run_id=plan.run_id,
         )
-        super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
+        super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
         self._method = recipe.method.name
         self._began_s: float | None = None
         self._ended_s: float | None = None
-        self._rounds_told = 0
+        self._rounds_shown = 0
         self._gave_up = False
 
-    def _program(self, place: int, coordinator: str) -> Program:
+    def _program(self, peer_id: int, coordinator: str) -> Program:
         folder = self._plan.folder.resolve()
-        placement = WorkerEnvironment(
+        environment = WorkerEnvironment(
             coordinator=coordinator,
-            worker=place,
+            worker=peer_id,
             folder=folder,
-            certificates=self._where.certificates,
+            certificates=self._resources.certificates,
         )
-        log, devices = worker_folder(folder, place) / "log.txt", self._where.devices(place)
+        log = worker_folder(folder, peer_id) / "log.txt"
+        devices = self._resources.devices(peer_id)
         return SiteProgram(
-            self._plan.asked.words, self._plan.asked.directory, placement, log, devices
+            self._plan.asked.words, self._plan.asked.directory, environment, log, devices
         )
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Do nothing: the coordinator's store and the workers' own folders have it."""
+        """Record nothing: the coordinator's store and the workers' folders have the events."""
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._gave_up |= kind == "given_up"
@@ -234,7 +236,7 @@ class ProgramSession(Session):
     def _let_end(self) -> None:
         """End the programs that joined too late, and wait for the others."""
         seats = self._coordinator.membership.seats
-        writing = {s.worker for s in seats if s.phase == "running"}  # their results
+        writing = {s.worker for s in seats if s.phase == "running"}  # they write their results
         late = set(self._workers) - self._finished - writing
         if self._ended_s is None:
             self._ended_s = time.monotonic()
@@ -251,13 +253,13 @@ class ProgramSession(Session):
         figures = self._figures(status)
         if self._began_s is None and figures["workers"]:
             self._began_s = time.monotonic()
-        if figures["round"] > self._rounds_told:
-            self._rounds_told = figures["round"]
+        if figures["round"] > self._rounds_shown:
+            self._rounds_shown = figures["round"]
             if not self._view.is_live:
                 self._view.say(round_line(figures, status.num_rounds))
 
     def _figures(self, status: Status) -> dict[str, Any]:
-        """Return how far the run is, by those that take part in it."""
+        """Return the progress of the run, from the workers that take part in it."""
         rows = [row for row in status.workers if row.phase in ("running", "finished")]
         return {
             "round": min((row.rounds_completed for row in rows), default=0),
@@ -274,13 +276,13 @@ class ProgramSession(Session):
             written = read_summary(worker_folder(self._plan.folder, row.worker))
             yield max(getattr(row, name), written.get(name, 0))
 
-    def _give_up(self) -> None:
-        """Do nothing: the workers' checkpoints are there."""
+    def _record_stop(self) -> None:
+        """Record nothing: the workers' checkpoints are all that a resume needs."""
 
     async def _finish(self) -> dict[str, Any]:
         status = self._coordinator.status()
         if not self._finished:
-            why = f"they did {self._rounds_told} of {status.num_rounds} rounds"
+            why = f"they did {self._rounds_shown} of {status.num_rounds} rounds"
             if self._gave_up:
                 why = "they have died too often; see above, and worker-*/log.txt"
             elif not status.workers:

@@ -24,9 +24,9 @@ class RecipeProgram:
     """`gossamer worker` or `gossamer syncer`, which ends when the process that starts it does.
 
     Args:
-        arguments: after the role.
-        log: the file for what it says on stderr; on stdout it tells events.
-        threads: of torch.
+        arguments: of the command, after the role.
+        log: the file for its stderr; its stdout carries events.
+        threads: number of PyTorch's threads.
     """
 
     is_own: ClassVar[bool] = False
@@ -44,7 +44,7 @@ class RecipeProgram:
         return [*words, "--tied"]
 
     def variables(self, host: str | None) -> dict[str, str]:
-        """Return what its environment has beside this machine's."""
+        """Return the variables to add to this machine's environment."""
         return {"OMP_NUM_THREADS": str(self.threads), **_visible(self.devices)}
 
 
@@ -55,15 +55,15 @@ class SiteProgram:
     Args:
         words: its command line.
         directory: where it is run.
-        placement: what `gossamer.join` finds in its environment.
-        log: the file for all that it says.
+        environment: what `gossamer.join` finds in its environment.
+        log: the file for its stdout and stderr.
     """
 
-    is_own: ClassVar[bool] = True  # the user's, of which every line is for people
+    is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
 
     words: tuple[str, ...]
     directory: Path
-    placement: WorkerEnvironment
+    environment: WorkerEnvironment
     log: Path
     devices: str | None = None
 
@@ -71,15 +71,15 @@ class SiteProgram:
         return [sys.executable, "-m", "gossamer.launch.reaper", str(self.directory), *self.words]
 
     def variables(self, host: str | None) -> dict[str, str]:
-        placed = self.placement if host is None else replace(self.placement, host=host)
+        placed = self.environment if host is None else replace(self.environment, host=host)
         tools = str(Path(sys.executable).parent)  # with Gossamer's own `python` and `torchrun`
         search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
-        said = placed.variables() | _visible(self.devices)
-        return {"PATH": search, "PYTHONUNBUFFERED": "1", _RENDEZVOUS: "1", **said}
+        settings = placed.variables() | _visible(self.devices)
+        return {"PATH": search, "PYTHONUNBUFFERED": "1", _RENDEZVOUS: "1", **settings}
 
 
 Program = RecipeProgram | SiteProgram
-"""One process to start. It is sent to the machine where that shall be."""
+"""One process to start. It is sent to the host that runs it."""
 
 
 def _visible(devices: str | None) -> dict[str, str]:

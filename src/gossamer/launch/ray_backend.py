@@ -1,6 +1,6 @@
-"""Processes of a run that a Ray cluster places: the extra `ray`.
+"""Starts the processes of a run on the nodes of a Ray cluster: the extra `ray`.
 
-One actor a process starts it on the node that Ray has chosen, and hands on what it tells. Each has
+An actor starts each process on the node that Ray has chosen, and forwards its events. Each has
 a node of its own where there are enough. An actor that is lost with its node looks like a process
 that was killed, and is started again elsewhere.
 """
@@ -18,7 +18,7 @@ from typing import Any
 from gossamer.errors import ConfigError
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.supervisor import Child, Programs, StartedProcess, Tell
+from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess
 from gossamer.utils.shell import needs_extra
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
@@ -26,7 +26,7 @@ News = tuple[list[tuple[str, dict[str, Any]]], int | None, str]
 
 
 class Host:
-    """An actor: one process on its node.
+    """A Ray actor that runs one process on its node.
 
     Args:
         program: what it starts.
@@ -36,11 +36,11 @@ class Host:
     def __init__(self, program: Program, address: str | None) -> None:
         self._program = program
         self._address = address
-        self._told: list[tuple[str, dict[str, Any]]] = []
+        self._events: list[tuple[str, dict[str, Any]]] = []
         self._news = asyncio.Event()
 
     async def start(self) -> str:
-        """Start it, and return where it runs."""
+        """Start the process, and return where it runs."""
         node = import_ray().util.get_node_ip_address()
         self._child = await Child.start(self._program, self._on_event, self._address or node)
         self._ending = asyncio.create_task(self._child.wait())
@@ -48,20 +48,20 @@ class Host:
         return f"{self._child.host} on {node}"
 
     def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        self._told.append((kind, fields))
+        self._events.append((kind, fields))
         self._news.set()
 
     async def news(self) -> News:
-        """Wait for something to tell: events, the exit code if it has ended, its last words."""
+        """Wait for events or the exit; return the events, the exit code and the last output."""
         await self._news.wait()
         self._news.clear()
         code = self._ending.result() if self._ending.done() else None
-        told = self._told
-        self._told = []
-        return told, code, "" if code is None else self._child.last_words()
+        events = self._events
+        self._events = []
+        return events, code, "" if code is None else self._child.last_words()
 
     async def stop(self) -> None:
-        """Ask it to end."""
+        """Ask the process to end."""
         self._child.stop()
 
 
@@ -74,7 +74,7 @@ def ray_cluster() -> Iterator[Any]:
     Raises `ConfigError` where Ray is not installed, or its cluster cannot be reached.
     """
     ray = import_ray()
-    with contextlib.redirect_stdout(sys.stderr):  # Ray tells of lost nodes there
+    with contextlib.redirect_stdout(sys.stderr):  # Ray reports lost nodes there
         try:
             ray.init(log_to_driver=False, logging_level="warning")
         except (ConnectionError, ValueError, ray.exceptions.RayError) as error:
@@ -108,8 +108,8 @@ class RayStarter:
 
     Args:
         ray: the module, connected to the cluster.
-        programs: gives what is started at a place.
-        needs: what Ray reserves for each place, such as {"CPU": 1}.
+        programs: returns the program of a peer id.
+        needs: what Ray reserves for each peer id, such as {"CPU": 1}.
         address: where the processes listen; None: at their nodes' addresses.
     """
 
@@ -127,8 +127,8 @@ class RayStarter:
         self._needs = [dict(each) for each in needs]
         self._group = ray.util.placement_group(self._needs, strategy="SPREAD")
 
-    async def start(self, worker: int, tell: Tell) -> StartedProcess:
-        """Start one."""
+    async def start(self, worker: int, emit: EventSink) -> StartedProcess:
+        """Start the process of a peer id in a new actor."""
         host = self._ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(
             self._group, placement_group_bundle_index=worker
         )
@@ -139,11 +139,14 @@ class RayStarter:
         )(Host)
         actor = kind.remote(self._programs(worker), self._address)
         return _RayProcess(
-            self._ray, actor, partial(tell, worker), partial(self._no_room, self._needs[worker])
+            self._ray,
+            actor,
+            partial(emit, worker),
+            partial(self._no_room_message, self._needs[worker]),
         )
 
-    def _no_room(self, needs: Mapping[str, int]) -> str:
-        """Return what there is to say where a process is not placed."""
+    def _no_room_message(self, needs: Mapping[str, int]) -> str:
+        """Return the warning for a process that Ray has not placed yet."""
         free, all_there = self._ray.available_resources(), self._ray.cluster_resources()
         found = [f"{free.get(kind, 0):g} of {all_there.get(kind, 0):g} {kind}" for kind in needs]
         return (
@@ -162,44 +165,44 @@ class _RayProcess:
         self,
         ray: Any,
         actor: Any,
-        tell: Callable[[str, dict[str, Any]], None],
-        no_room: Callable[[], str],
+        emit: Callable[[str, dict[str, Any]], None],
+        no_room_message: Callable[[], str],
     ) -> None:
         self._ray = ray
         self._actor = actor
-        self._tell = tell
-        self._no_room = no_room
+        self._emit = emit
+        self._no_room_message = no_room_message
         self._words = ""
-        self._is_there = False
+        self._is_started = False
 
     async def wait(self) -> int:
-        """Pass its events on until it has ended; an actor that is lost counts as killed."""
+        """Forward events until the process ends; a lost actor counts as a killed process."""
         try:
-            self._tell("placed", {"place": await self._placed()})
+            self._emit("placed", {"place": await self._placed()})
             while True:
-                told, code, self._words = await self._actor.news.remote()
-                for event in told:
-                    self._tell(*event)
+                events, code, self._words = await self._actor.news.remote()
+                for event in events:
+                    self._emit(*event)
                 if code is not None:
                     return int(code)
         except self._ray.exceptions.RayError as error:
-            self._words, is_refused = _about(error)
+            self._words, is_refused = _describe_failure(error)
             return REFUSED if is_refused else -signal.SIGKILL
         finally:
             self.kill()  # an actor outlives its process
 
     async def _placed(self) -> str:
-        """Return where it runs, when it does; say so where that takes long."""
+        """Wait for the process to start, and return where it runs; warn if that takes long."""
         starting = asyncio.ensure_future(self._actor.start.remote())
         done, _ = await asyncio.wait([starting], timeout=PLACED_S)
         if not done:
-            self._tell("warning", {"message": self._no_room()})
+            self._emit("warning", {"message": self._no_room_message()})
         host = str(await starting)
-        self._is_there = True
+        self._is_started = True
         return host
 
     def stop(self) -> None:
-        if self._is_there:
+        if self._is_started:
             self._actor.stop.remote()
         else:
             self.kill()
@@ -215,8 +218,8 @@ def _listed(needs: Mapping[str, int]) -> str:
     return " and ".join(f"{number} {kind}" for kind, number in needs.items())
 
 
-def _about(error: Exception) -> tuple[str, bool]:
-    """Return what an actor's end is about, and whether it would end so again."""
+def _describe_failure(error: Exception) -> tuple[str, bool]:
+    """Return why an actor has failed, and whether it would fail again."""
     if cause := getattr(error, "cause", None):  # raised by `Host`, such as a missing folder
         return f"error: {cause}", True
     lines = [line for line in str(error).splitlines() if line.strip() and line[0] != "\t"]

@@ -1,11 +1,11 @@
-"""Runs a program, and leaves nothing of it behind.
+"""Runs a user's program, and kills all its processes when it ends.
 
     python -m gossamer.launch.reaper DIRECTORY PROGRAM [ARGUMENT ...]
 
-It ends when the program does, in the same way, and ends the program at once when the other end of
-its stdin is closed: that is how a launcher says so, and what its death looks like. Programs that
-start processes in sessions of their own, as torchrun does, leave them running when they are killed;
-on Linux the keeper inherits such processes, and kills them.
+The reaper exits as the program does. It kills the program when the other end of its stdin is
+closed, which happens when the launcher asks for that or dies. Programs that start processes in
+sessions of their own, as torchrun does, leave them running when they are killed; on Linux the
+reaper inherits such processes, and kills them.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 REFUSED = 2  # the exit code of a process that would be refused again
-PAUSE_S = 0.01  # between two looks at processes that are being killed
+PAUSE_S = 0.01  # between two checks for processes that are being killed
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
 
 
 def main(directory: str, *words: str) -> int:
-    """Run the program in the directory; its exit code."""
+    """Run the program in the directory, and return its exit code."""
     control = _process_control()
     control(PR_SET_CHILD_SUBREAPER, 1)
 
-    def end_with_the_keeper() -> None:
+    def end_with_reaper() -> None:
         control(PR_SET_PDEATHSIG, signal.SIGTERM)
 
     try:
@@ -41,7 +41,7 @@ def main(directory: str, *words: str) -> int:
             cwd=directory,
             stdin=subprocess.DEVNULL,
             start_new_session=True,
-            preexec_fn=end_with_the_keeper,  # noqa: PLW1509  (there are no threads yet)
+            preexec_fn=end_with_reaper,  # noqa: PLW1509  (there are no threads yet)
         )
     except OSError as error:
         sys.stderr.write(f"error: cannot start {words[0]!r} in {directory}: {error}\n")
@@ -51,7 +51,7 @@ def main(directory: str, *words: str) -> int:
     threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True).start()
     code = child.wait()
     while rest := _kill_descendants(child.pid):
-        _bury(rest)
+        _reap(rest)
         time.sleep(PAUSE_S)
     return code
 
@@ -96,8 +96,8 @@ def descendants(root: int) -> list[int]:
     return found[1:]
 
 
-def _bury(pids: Sequence[int]) -> None:
-    """Take note that they have ended, as far as they are this process's own."""
+def _reap(pids: Sequence[int]) -> None:
+    """Collect the exit status of those processes that are children of this one."""
     for pid in pids:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
@@ -108,8 +108,8 @@ def _send(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def _end_like(code: int) -> None:
-    """End this process as another one has ended, whose exit code that is."""
+def _exit_like(code: int) -> None:
+    """Exit as a process with this exit code did: with the code, or by the same signal."""
     if code < 0:  # by a signal, which the launcher shall see
         if code != -signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
@@ -118,4 +118,4 @@ def _end_like(code: int) -> None:
 
 
 if __name__ == "__main__":
-    _end_like(main(*sys.argv[1:]))
+    _exit_like(main(*sys.argv[1:]))

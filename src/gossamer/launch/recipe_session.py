@@ -52,8 +52,8 @@ class LaunchPlan:
     """A run to launch.
 
     Args:
-        recipe: of the cluster world, with everything decided.
-        run_id: of the run to go on with; None: a new one.
+        recipe: for the cluster runtime, fully resolved.
+        run_id: of the run to resume; None: a new one.
         earlier: the last totals of an earlier session, from which these continue.
     """
 
@@ -65,19 +65,19 @@ class LaunchPlan:
 
 
 class RecipeSession(Session):
-    """A session whose workers carry out a recipe, which is measured."""
+    """A session whose workers train with a recipe, and whose models the launcher evaluates."""
 
-    def __init__(self, plan: LaunchPlan, places: Resources, view: ClusterView) -> None:
+    def __init__(self, plan: LaunchPlan, resources: Resources, view: ClusterView) -> None:
         self._plan = plan
         recipe = plan.recipe
         settings = coordinator_of(
             recipe,
             plan.job.configuration,
             store=plan.folder.path / STORE,
-            listen=places.listen,
+            listen=resources.listen,
             run_id=plan.run_id,
         )
-        super().__init__(settings, places, view, restarts=recipe.cluster.restarts)
+        super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
         self._totals = RoundTotals(
             recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers
@@ -89,20 +89,20 @@ class RecipeSession(Session):
         if self._saves_at_stop:
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
 
-    def _program(self, place: int, coordinator: str) -> Program:
+    def _program(self, peer_id: int, coordinator: str) -> Program:
         folder, num_workers = self._plan.folder.path.resolve(), len(self._workers)
-        role: Role = "worker" if place < num_workers else "syncer"
-        index = place if role == "worker" else place - num_workers
+        role: Role = "worker" if peer_id < num_workers else "syncer"
+        index = peer_id if role == "worker" else peer_id - num_workers
         own = worker_folder(folder, index) if role == "worker" else syncer_folder(folder, index)
         arguments = [str(folder / "config.toml"), "--join", coordinator, "--index", str(index)]
-        if self._where.certificates is not None:
-            arguments += ["--certs", str(self._where.certificates)]
+        if self._resources.certificates is not None:
+            arguments += ["--certs", str(self._resources.certificates)]
         return RecipeProgram(
             role,
             (*arguments, "--out", str(folder)),
             own / "log.txt",
             threads=self._plan.recipe.run.threads or 1,
-            devices=self._where.devices(place) if role == "worker" else None,
+            devices=self._resources.devices(peer_id) if role == "worker" else None,
         )
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -134,8 +134,8 @@ class RecipeSession(Session):
         super()._on_worker_event(worker, kind, fields)
 
     def _show_rounds(self) -> None:
-        seats = self._coordinator.membership.seats
-        workers = seats[: len(self._workers)]
+        members = self._coordinator.membership.seats
+        workers = members[: len(self._workers)]
         taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
         for event in self._totals.complete(taking_part, time.monotonic()):
             self._record("round", event)
@@ -147,21 +147,21 @@ class RecipeSession(Session):
                 self._measuring.append(asyncio.get_running_loop().create_task(work))
 
     async def _measure(self, event: Mapping[str, Any], workers: Sequence[int]) -> None:
-        """Evaluate a round from the workers' checkpoints of it, beside the run."""
+        """Evaluate a round from the workers' checkpoints of it, while the run continues."""
         about = {"round": event["round"], "time_s": event["time_s"]}
         try:
             fields = await self._measurer.of_round(event["round"], workers)
         except CheckpointError as error:
             self._record("not_measured", {**about, "reason": str(error)})
             return
-        self._tell_measured({**about, **fields})
+        self._record_measurement({**about, **fields})
 
-    def _tell_measured(self, event: Mapping[str, Any]) -> None:
+    def _record_measurement(self, event: Mapping[str, Any]) -> None:
         self._record("measure", event)
         for line in sample_lines(event):
             self._view.say(line)
 
-    def _give_up(self) -> None:
+    def _record_stop(self) -> None:
         self._measurer.close()
         self._record("stopped", self._totals.standing(time.monotonic()))
 
@@ -182,7 +182,7 @@ class RecipeSession(Session):
         return [read_vectors(path) for path in selection.paths.values()]
 
     async def _finish(self) -> dict[str, Any]:
-        """Measure what the workers have left, write everything, and return the summary."""
+        """Evaluate the workers' final models, write the results, and return the summary."""
         plan = self._plan
         await asyncio.gather(*self._measuring)
         if not self._finished:
@@ -190,10 +190,12 @@ class RecipeSession(Session):
         vectors = self._final_vectors()
         measured = await self._measurer.of(vectors)
         engine = self._measurer.engine
-        book = self._totals.summary()
+        totals = self._totals.summary()
         rows = torch.stack([v[0] for v in vectors])
         rounds = plan.folder.events("round")
-        self._tell_measured({"round": self._num_rounds, "time_s": book["time_s"], **measured})
+        self._record_measurement(
+            {"round": self._num_rounds, "time_s": totals["time_s"], **measured}
+        )
         summary: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
             "method": plan.recipe.method.name,
@@ -203,11 +205,11 @@ class RecipeSession(Session):
             "inner_steps": plan.recipe.method.inner_steps,
             "parameters": engine.layout.numel,
             "unit": engine.unit,
-            "tokens": book["samples"] if engine.unit == "tokens" else None,
+            "tokens": totals["samples"] if engine.unit == "tokens" else None,
             "train_loss": rounds[-1]["train_loss"] if rounds else None,
             "worker_eval_losses": None,
             **measured,
-            **book,
+            **totals,
             "lost": self._losses,
             "failure": self._coordinator.status().failure or None,
             "seed": plan.recipe.seed,
@@ -248,7 +250,7 @@ class Measurer:
         return self._engine
 
     def _with_engine(self, work: Callable[[Engine], R]) -> R:
-        """Do work on the device; on the CPU from the first time that this is not possible."""
+        """Call `work` on the device, or on the CPU once the device has been unusable."""
         on_host = self._job.on_host()
         if on_host is self._job:
             with torch.device("cpu"):  # whatever default a task's module has set
@@ -280,7 +282,7 @@ class Measurer:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def of(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
-        """Loss of the averaged model, and how far the workers are apart."""
+        """Return the loss of the averaged model, and how far the workers are apart."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._thread, self._evaluate, vectors)
 
@@ -293,7 +295,7 @@ class Measurer:
         return self._with_engine(lambda engine: engine.state_dict(*average(vectors)))
 
     def close(self) -> None:
-        """Measure no more."""
+        """Cancel the pending evaluations, and end the thread."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
 
@@ -311,9 +313,9 @@ def _check_room(job: Job, device: torch.device) -> None:
 def first_round(
     folder: Path, workers: int, num_rounds: int, syncers: int = 0
 ) -> tuple[str, int] | None:
-    """Run id and completed rounds to go on from; None where no worker has a checkpoint.
+    """Return the run id and the round to resume from; None if no worker has a checkpoint.
 
-    Beside syncers each worker goes on from its own newest checkpoint: the latest of these.
+    With syncers each worker resumes from its own newest checkpoint; the round is the latest one.
 
     Raises `ConfigError` where workers have checkpoints of a run, and a syncer those of another, and
     where only the folders of further workers have its newest state.
@@ -329,8 +331,8 @@ def first_round(
     check_store_version(folder / STORE)  # `clear` removes it
     for own in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB)):
         check_folder_version(own)
-    places = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
-    offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in places]
+    indices = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
+    offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in indices]
     seats = [
         MemberRecord(
             w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out

@@ -1,4 +1,4 @@
-"""The places of a launched run's processes: on this machine, or chosen by Ray."""
+"""Where the processes of a launched run are started: on this machine, or on Ray's nodes."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class Needs:
 
     Args:
         workers, syncers: how many of each.
-        cpus: that Ray reserves for each of them.
-        gpus: of each worker; None: all share what there is.
+        cpus: number of CPUs that Ray reserves for each process.
+        gpus: of each worker; None: all share the available ones.
         device: `train.device` of a recipe. Without `gpus`, Ray reserves the GPU that it names, and
             on one machine "auto" and "cuda" take the GPUs in turn.
     """
@@ -37,9 +37,9 @@ class Needs:
     gpus: int | None = None
     device: str = "cpu"
 
-    def of(self, place: int) -> Mapping[str, int]:
-        """Return what Ray reserves for a place."""
-        gpus = self.gpus if place < self.workers else None
+    def of(self, peer_id: int) -> Mapping[str, int]:
+        """Return what Ray reserves for a peer id."""
+        gpus = self.gpus if peer_id < self.workers else None
         return {"CPU": self.cpus, **({"GPU": gpus} if gpus else {})}
 
 
@@ -49,9 +49,9 @@ class Resources:
 
     Args:
         listen: where the coordinator listens, HOST:PORT.
-        certificates: their folder; None: plain text, on loopback only.
-        starter: makes the starter of the run's programs, from these and the coordinator's address.
-        devices: gives what a worker's CUDA_VISIBLE_DEVICES shall be; None: as it is.
+        certificates: folder with the certificates; None: plain text, on loopback only.
+        starter: returns a `Starter`, given the run's programs and the coordinator's address.
+        devices: returns a worker's CUDA_VISIBLE_DEVICES; None: unchanged.
     """
 
     listen: str
@@ -67,7 +67,7 @@ def resources_of(
     """Yield the machines for a run that keeps its files in `folder`. Raises `ConfigError`."""
     certificates = None if cluster.certificates is None else Path(cluster.certificates)
     if on == "local":
-        devices = _shared_out(needs)
+        devices = _assign_gpus(needs)
         yield Resources(
             cluster.coordinator,
             certificates,
@@ -89,42 +89,42 @@ def resources_of(
                 )
             listen = join_address(own, 0)
         if certificates is None and not is_loopback(split_address(listen)[0]):
-            certificates = _issued(folder / "certs", needs)
+            certificates = _issue_certificates(folder / "certs", needs)
 
         def starter(programs: Programs, coordinator: str) -> Starter:
             return RayStarter(
                 ray,
                 programs,
-                needs=[needs.of(place) for place in range(needs.workers + needs.syncers)],
+                needs=[needs.of(peer_id) for peer_id in range(needs.workers + needs.syncers)],
                 address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
             ).start
 
-        yield Resources(listen, certificates, starter, lambda place: None)
+        yield Resources(listen, certificates, starter, lambda peer_id: None)
 
 
-def _issued(folder: Path, needs: Needs) -> Path:
-    """Return the folder with the certificates of a run, of which the missing ones are made."""
+def _issue_certificates(folder: Path, needs: Needs) -> Path:
+    """Issue the missing certificates of a run, and return their folder."""
     from gossamer.cluster.net.certs import issue
 
     issue(folder, needs.workers, num_syncers=needs.syncers, extend=folder.is_dir())
     return folder.resolve()
 
 
-def _shared_out(needs: Needs) -> Devices:
+def _assign_gpus(needs: Needs) -> Devices:
     """Return which GPUs of this machine each worker sees. Raises `ConfigError` for too few."""
     if needs.gpus is None and needs.device not in ("auto", "cuda"):
-        return lambda place: None
+        return lambda peer_id: None
     import torch
 
     seen = os.environ.get("CUDA_VISIBLE_DEVICES")
     numbers = range(torch.cuda.device_count())
     devices = [str(n) for n in numbers] if seen is None else [d for d in seen.split(",") if d]
     if needs.gpus is None:
-        return lambda place: devices[place % len(devices)] if len(devices) > 1 else None
+        return lambda peer_id: devices[peer_id % len(devices)] if len(devices) > 1 else None
     each, wanted = needs.gpus, needs.gpus * needs.workers
     if wanted > len(devices):
         raise ConfigError(
             f"--gpus {each}: {needs.workers} workers need {wanted}, and this machine has "
             f"{len(devices)}; ask for fewer, or leave it out, and they share what there is"
         )
-    return lambda place: ",".join(devices[place * each : (place + 1) * each])
+    return lambda peer_id: ",".join(devices[peer_id * each : (peer_id + 1) * each])

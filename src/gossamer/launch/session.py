@@ -30,7 +30,7 @@ from gossamer.utils.signals import signals_call
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included
 QUIET_STATES = ("starting", "alive", "finished")
-SAID = ("leaving", "lost", "busy", "waiting", "warning")  # events of the coordinator
+SHOWN_EVENTS = ("leaving", "lost", "busy", "waiting", "warning")  # events of the coordinator
 
 _LINES = {
     "started": "is started again ({place})",
@@ -45,23 +45,28 @@ _LINES = {
 
 
 class Session(ABC):
-    """Coordinator, processes and the view of them, until the run is over or stopped.
+    """Runs the coordinator, the processes and their live view until the run ends or is stopped.
 
     Args:
         settings: the coordinator's.
-        places: where the processes are.
-        restarts: how often in a row one that has died is started again.
+        resources: where the processes run.
+        restarts: how many times in a row a process that dies is restarted.
     """
 
     stopping = "stopping after the step that each worker is in (again: at once)"
-    _saves_at_stop = False  # known here; a user's program says so in its reports
+    _saves_at_stop = False  # of a recipe; a user's program reports this itself
     too_late = "killed, as their step took too long"
 
     def __init__(
-        self, settings: CoordinatorSettings, places: Resources, view: ClusterView, *, restarts: int
+        self,
+        settings: CoordinatorSettings,
+        resources: Resources,
+        view: ClusterView,
+        *,
+        restarts: int,
     ) -> None:
         self._settings = settings
-        self._where = places
+        self._resources = resources
         self._view = view
         self._workers = range(settings.workers)
         self._restarts = restarts
@@ -73,12 +78,12 @@ class Session(ABC):
     # ------------------------------------------------------------------------------ what differs
 
     @abstractmethod
-    def _program(self, place: int, coordinator: str) -> Program:
-        """Return what is started at a place: a worker's index, or after these a syncer's."""
+    def _program(self, peer_id: int, coordinator: str) -> Program:
+        """Return the program of a peer id: the workers come first, then the syncers."""
 
     @abstractmethod
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Keep an event."""
+        """Record an event of the run."""
 
     @abstractmethod
     def _show_rounds(self) -> None:
@@ -86,38 +91,38 @@ class Session(ABC):
 
     @abstractmethod
     def _time_s(self) -> float:
-        """Seconds since the first worker began."""
+        """Return the seconds since the first worker began."""
 
     @abstractmethod
-    def _give_up(self) -> None:
+    def _record_stop(self) -> None:
         """Record that the run was stopped before its end."""
 
     @abstractmethod
     async def _finish(self) -> dict[str, Any]:
-        """Write everything, and return the summary."""
+        """Write the results, and return the summary."""
 
     # ------------------------------------------------------------------------------------ the run
 
     async def run(self) -> dict[str, Any]:
-        """Carry the run out; its summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
-        credentials = credentials_of(self._where.certificates, "coordinator")
+        """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+        credentials = credentials_of(self._resources.certificates, "coordinator")
         self._coordinator = Coordinator(
             self._settings, credentials=credentials, listener=self._on_coordinator_event
         )
         try:
             address = reachable(await self._coordinator.start())
             self._supervisor = Supervisor(
-                self._where.starter(lambda place: self._program(place, address), address),
+                self._resources.starter(lambda peer_id: self._program(peer_id, address), address),
                 range(self._settings.workers + self._settings.syncers),
                 restarts=self._restarts,
-                tell=self._on_worker_event,
+                emit=self._on_worker_event,
             )
             with signals_call(self._stop.set):
                 await self._supervise()
         finally:
             await self._coordinator.close(0.2)
         if self._is_stopped and len(self._finished) < len(self._workers):
-            self._give_up()
+            self._record_stop()
             raise Interrupted("the run was stopped")
         summary = await self._finish()
         if failure := self._coordinator.status().failure:
@@ -135,9 +140,9 @@ class Session(ABC):
                 await asyncio.wait(waits, timeout=REFRESH_S, return_when="FIRST_COMPLETED")
                 self._show()
                 if self._coordinator.ended.is_set():
-                    self._supervisor.let_go()
+                    self._supervisor.stop_restarting()
                     self._let_end()
-                elif missed := self._missed_for_good():
+                elif missed := self._missing_process():
                     raise RunFailed(
                         f"{missed} has died too often, and the run cannot continue without it: "
                         f"{note_of(self._coordinator.membership)}"
@@ -148,7 +153,7 @@ class Session(ABC):
                 self._view.say(self.stopping)
                 late = await self._supervisor.stop(STOP_GRACE_S, self._is_saving)
                 if late:
-                    names = ", ".join(self._name(place) for place in late)
+                    names = ", ".join(self._name(peer_id) for peer_id in late)
                     self._view.say(f"{self.too_late}: {names}")
             await running
         finally:
@@ -161,7 +166,7 @@ class Session(ABC):
     def _is_saving(self) -> bool:
         """Return whether a stopped worker may be completing its round, to save it."""
         membership = self._coordinator.membership
-        running = [seat for seat in membership.seats if seat.phase == "running"]
+        running = [member for member in membership.seats if member.phase == "running"]
         saving = {
             s.worker for s in running if self._saves_at_stop or s.figures.get("saves_at_signal")
         }
@@ -170,34 +175,38 @@ class Session(ABC):
     def _let_end(self) -> None:
         """Kill the processes that hang when the run is over: they would never end."""
         membership = self._coordinator.membership
-        for place in set(self._supervisor.alive) - self._killed:
-            seat = membership.seats[place]
-            is_given_up = seat.phase == "lost" and seat.cause in ("hang", "silent")
-            if is_given_up or place in membership.overdue:
-                self._killed.add(place)
-                self._view.say(f"{self._name(place)} is killed, as it hangs and the run is over")
-                self._supervisor.end([place], at_once=True)
+        for peer_id in set(self._supervisor.alive) - self._killed:
+            member = membership.seats[peer_id]
+            is_evicted = member.phase == "lost" and member.cause in ("hang", "silent")
+            if is_evicted or peer_id in membership.overdue:
+                self._killed.add(peer_id)
+                self._view.say(f"{self._name(peer_id)} is killed, as it hangs and the run is over")
+                self._supervisor.end([peer_id], at_once=True)
 
-    def _missed_for_good(self) -> str:
-        """Return the process that the run needs and that is restarted no more; "" for none."""
-        membership, lives = self._coordinator.membership, self._supervisor.lives
-        given_up = [place for place, life in lives.items() if life.state == "given up"]
+    def _missing_process(self) -> str:
+        """Return the name of a needed process that is no longer restarted; "" if there is none."""
+        membership, supervised = self._coordinator.membership, self._supervisor.workers
+        given_up = [peer_id for peer_id, record in supervised.items() if record.state == "given up"]
         if not given_up or membership.phase != "gathering" or self._is_stopped:
             return ""
-        left = [seat for seat in membership.seats if seat.worker not in given_up]
-        num_workers = sum(seat.role == "worker" for seat in left)
+        left = [member for member in membership.seats if member.worker not in given_up]
+        num_workers = sum(member.role == "worker" for member in left)
         enough = self._settings.min_workers or self._settings.workers
-        has_places = num_workers >= enough and len(left) - num_workers >= self._settings.syncers
+        has_enough = num_workers >= enough and len(left) - num_workers >= self._settings.syncers
         lacks_state = membership.history and all(
-            seat.phase == "waiting" and seat.attached and not seat.checkpoint_rounds
-            for seat in left
+            member.phase == "waiting" and member.attached and not member.checkpoint_rounds
+            for member in left
         )
-        return "" if has_places and not lacks_state else self._name(given_up[-1])
+        return "" if has_enough and not lacks_state else self._name(given_up[-1])
 
     def _show(self) -> None:
         if self._view.is_live:
-            lives = self._supervisor.lives
-            states = {w: life.state for w, life in lives.items() if life.state not in QUIET_STATES}
+            supervised = self._supervisor.workers
+            states = {
+                w: record.state
+                for w, record in supervised.items()
+                if record.state not in QUIET_STATES
+            }
             status = self._coordinator.status().model_dump(mode="json")
             self._view.update(status, states=states, time_s=self._time_s())
 
@@ -208,25 +217,27 @@ class Session(ABC):
 
     # ------------------------------------------------------------------------------------- events
 
-    def _name(self, place: int) -> str:
+    def _name(self, peer_id: int) -> str:
         """Return the name of a process, for people."""
-        return describe_peer(place, len(self._workers), self._settings.syncers)
+        return describe_peer(peer_id, len(self._workers), self._settings.syncers)
 
     def _on_coordinator_event(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "lost" and self._is_stopped:
-            return  # they end because they were told to
+            return  # the processes were asked to end
         if fields.get("start") == "wait":
             return  # nothing is decided yet
         self._record(kind, fields)
         if kind == "leaving" and fields["worker"] is None:
-            self._supervisor.let_go()  # those that end in order are not started again
+            self._supervisor.stop_restarting()  # processes that end cleanly are not restarted
         elif kind in ("leaving", "spoilt"):
-            if fields["worker"] in self._supervisor.lives:  # others have joined from elsewhere
+            if fields["worker"] in self._supervisor.workers:  # others have joined from elsewhere
                 self._supervisor.release(fields["worker"])
         elif kind == "lost" and fields["cause"] != "drained":
             self._losses.append(fields)
-        is_shown = kind == "waiting" and self._view.is_live  # in the table
-        if (kind in SAID and not is_shown) or (kind == "joined" and fields["start"] == "donor"):
+        is_shown = kind == "waiting" and self._view.is_live  # the live table shows it
+        if (kind in SHOWN_EVENTS and not is_shown) or (
+            kind == "joined" and fields["start"] == "donor"
+        ):
             self._view.say(event_line(kind, fields, name=self._name))
         if kind == "lost":
             self._show_rounds()
@@ -241,26 +252,26 @@ class Session(ABC):
 def follow(
     title: str,
     folder: Path,
-    places: AbstractContextManager[Resources],
+    resources: AbstractContextManager[Resources],
     session_of: Callable[[Resources, ClusterView], Session],
 ) -> dict[str, Any]:
-    """Carry out a run with its files in `folder`, and return its summary.
+    """Run a session with its files in `folder`, and return its summary.
 
-    An error leaves with notes: where the files are, and how to go on.
+    Errors get notes: where the files are, and how to continue.
     """
 
     def resume_advice(words: str) -> str:
-        """Return the command that goes on, after `words`; or that there is none."""
+        """Return `words` and the command that resumes the run, or that it cannot be resumed."""
         if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
             return f"no checkpoint was saved in {folder}; a new run needs a new folder"
         return f"{words}: {gossamer_command('launch', '--resume', folder)}"
 
-    async def work(there: Resources, view: ClusterView) -> dict[str, Any]:
-        return await session_of(there, view).run()  # made inside the loop that it lives in
+    async def work(entered: Resources, view: ClusterView) -> dict[str, Any]:
+        return await session_of(entered, view).run()  # created inside its event loop
 
     try:
-        with places as there, ClusterView(title) as view:
-            return asyncio.run(work(there, view))
+        with resources as entered, ClusterView(title) as view:
+            return asyncio.run(work(entered, view))
     except Interrupted as error:
         error.add_note(resume_advice("continue with"))
         raise

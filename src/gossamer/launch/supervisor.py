@@ -21,8 +21,8 @@ HEALTHY_S = 600.0  # a process that has run so long has all restarts again
 KILLED_S = 2.0  # time for a killed process to end
 CHUNK_BYTES = 2**16
 
-Tell = Callable[[int, str, dict[str, Any]], None]  # worker, kind, fields
-Programs = Callable[[int], Program]  # of a place: a worker's index, or after these a syncer's
+EventSink = Callable[[int, str, dict[str, Any]], None]  # peer id, kind, fields
+Programs = Callable[[int], Program]  # by peer id: the workers come first, then the syncers
 
 
 class StartedProcess(Protocol):
@@ -30,23 +30,23 @@ class StartedProcess(Protocol):
 
     @property
     def host(self) -> str:
-        """Return where it runs, for people."""
+        """Return a description of where the process runs."""
 
     async def wait(self) -> int:
-        """Return its exit code when it has ended; negative: the signal that ended it."""
+        """Wait for the process, and return its exit code; negative: the signal that ended it."""
 
     def stop(self) -> None:
-        """Ask it to end after the step that it is in."""
+        """Ask the process to end after its current step."""
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process."""
 
     def last_words(self) -> str:
         """Return why the process ended, usually its last line on stderr; empty if unknown."""
 
 
-Starter = Callable[[int, Tell], Awaitable[StartedProcess]]
-"""Starts the process at a place, whose events are told."""
+Starter = Callable[[int, EventSink], Awaitable[StartedProcess]]
+"""Starts the process of a peer id, and sends its events to the sink."""
 
 
 @dataclass
@@ -55,17 +55,17 @@ class SupervisedWorker:
 
     state: Literal["starting", "alive", "pausing", "finished", "given up"] = "starting"
     restarts: int = 0  # in a row
-    is_released: bool = False  # it was asked to end
+    is_released: bool = False  # asked to end, so it is not restarted
 
 
 class Supervisor:
     """Runs one process for each worker, and restarts those that die, until all have finished.
 
     Args:
-        starter: how to start a process.
-        workers: indices.
+        starter: starts a process.
+        workers: peer ids of the processes, syncers included.
         restarts: how often in a row a worker that has died is started again.
-        tell: called with the workers' events, and with "started", "died" and "given_up".
+        emit: called with the workers' events, and with "started", "died" and "given_up".
     """
 
     def __init__(
@@ -74,14 +74,14 @@ class Supervisor:
         workers: Sequence[int],
         *,
         restarts: int,
-        tell: Tell,
+        emit: EventSink,
         pauses_s: Sequence[float] = PAUSES_S,
     ) -> None:
         self._starter = starter
-        self._tell = tell
+        self._emit = emit
         self._restarts = restarts
         self._pauses_s = pauses_s
-        self.lives = {worker: SupervisedWorker() for worker in workers}
+        self.workers = {worker: SupervisedWorker() for worker in workers}
         self._processes: dict[int, StartedProcess] = {}
         self._stopping = asyncio.Event()
 
@@ -90,7 +90,7 @@ class Supervisor:
 
         Raises `ConfigError` if the run refuses a process, as it would do so again.
         """
-        tasks = [asyncio.create_task(self._keep(worker)) for worker in self.lives]
+        tasks = [asyncio.create_task(self._run_with_restarts(worker)) for worker in self.workers]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
             for task in done:
@@ -104,13 +104,13 @@ class Supervisor:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def let_go(self) -> None:
-        """Restart no process any more, as the run is over."""
+    def stop_restarting(self) -> None:
+        """Restart no more processes, as the run is over."""
         self._stopping.set()
 
     def release(self, worker: int) -> None:
-        """Do not restart this one when it ends."""
-        self.lives[worker].is_released = True
+        """Do not restart this worker when its process ends."""
+        self.workers[worker].is_released = True
 
     @property
     def alive(self) -> list[int]:
@@ -142,22 +142,22 @@ class Supervisor:
             process.kill()
         return late
 
-    async def _keep(self, worker: int) -> None:
-        loop, life = asyncio.get_running_loop(), self.lives[worker]
+    async def _run_with_restarts(self, worker: int) -> None:
+        loop, record = asyncio.get_running_loop(), self.workers[worker]
         while not self._stopping.is_set():
             began_s = loop.time()
-            process = await self._starter(worker, self._tell)
+            process = await self._starter(worker, self._emit)
             self._processes[worker] = process
-            life.state = "alive"
-            if self._stopping.is_set() or life.is_released:  # asked to end meanwhile
+            record.state = "alive"
+            if self._stopping.is_set() or record.is_released:  # asked to end meanwhile
                 process.stop()
-            self._tell(worker, "started", {"place": process.host, "restarts": life.restarts})
+            self._emit(worker, "started", {"place": process.host, "restarts": record.restarts})
             try:
                 code = await process.wait()
             finally:
                 del self._processes[worker]
-            if code == 0 or life.is_released:
-                life.state = "finished"
+            if code == 0 or record.is_released:
+                record.state = "finished"
                 return
             if code == REFUSED:
                 words = process.last_words().removeprefix("error: ")
@@ -165,25 +165,25 @@ class Supervisor:
             if self._stopping.is_set():
                 return
             if loop.time() - began_s > HEALTHY_S:
-                life.restarts = 0
+                record.restarts = 0
             last_words = process.last_words() or "no error message"
             if code == -signal.SIGKILL:
                 last_words += " (Linux kills a process when memory runs out)"
             died = {"exit": describe_exit(code), "last_words": last_words}
-            if life.restarts >= self._restarts:
-                life.state = "given up"
-                self._tell(worker, "given_up", died)
+            if record.restarts >= self._restarts:
+                record.state = "given up"
+                self._emit(worker, "given_up", died)
                 return
-            pause_s = self._pauses_s[min(life.restarts, len(self._pauses_s) - 1)]
-            life.state, life.restarts = "pausing", life.restarts + 1
-            left = self._restarts - life.restarts
-            self._tell(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
+            pause_s = self._pauses_s[min(record.restarts, len(self._pauses_s) - 1)]
+            record.state, record.restarts = "pausing", record.restarts + 1
+            left = self._restarts - record.restarts
+            self._emit(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
 
 
 def describe_exit(code: int) -> str:
-    """An exit code in words."""
+    """Return an exit code in words."""
     if code >= 0:
         return f"exit code {code}"
     try:
@@ -195,24 +195,24 @@ def describe_exit(code: int) -> str:
 # ------------------------------------------------------------------------------- on this machine
 
 
-async def start_here(programs: Programs, worker: int, tell: Tell) -> StartedProcess:
+async def start_here(programs: Programs, worker: int, emit: EventSink) -> StartedProcess:
     """Start a process on this machine, which ends when this one does; see `Starter`."""
-    return await Child.start(programs(worker), partial(tell, worker))
+    return await Child.start(programs(worker), partial(emit, worker))
 
 
 class Child:
-    """A child process, whose output is read here. Made by `start`."""
+    """A child process whose output this process reads. Created by `start`."""
 
     def __init__(
         self,
         child: asyncio.subprocess.Process,
         program: Program,
-        tell: Callable[[str, dict[str, Any]], None],
+        emit: Callable[[str, dict[str, Any]], None],
         offset: int,
     ) -> None:
         self._child = child
         self._program = program
-        self._tell = tell
+        self._emit = emit
         self._offset = offset
         self.host = f"process {child.pid}"
 
@@ -220,18 +220,18 @@ class Child:
     async def start(
         cls,
         program: Program,
-        tell: Callable[[str, dict[str, Any]], None],
+        emit: Callable[[str, dict[str, Any]], None],
         host: str | None = None,
     ) -> Child:
         """Start a program.
 
         Args:
-            tell: called with its events, and with "says" for each line of a user's own program.
+            emit: called with its events, and with "says" for each line of a user's own program.
             host: where it listens; None: as its settings say.
         """
         program.log.parent.mkdir(parents=True, exist_ok=True)
         with program.log.open("ab") as file:
-            offset = file.tell()
+            offset = file.emit()
             child = await asyncio.create_subprocess_exec(
                 *program.command(host),
                 stdin=asyncio.subprocess.PIPE,
@@ -240,33 +240,33 @@ class Child:
                 start_new_session=True,  # Ctrl-C in the terminal is for the launcher alone
                 env={**os.environ, **program.variables(host)},
             )
-        return cls(child, program, tell, offset)
+        return cls(child, program, emit, offset)
 
     async def wait(self) -> int:
-        """Pass its events on until it has ended, and return its exit code."""
+        """Forward the events of the process until it ends, and return its exit code."""
         assert self._child.stdout is not None
         async for line in _lines(self._child.stdout):
             if self._program.is_own:
-                self._write_down(line)
-            elif (told := parse_event(line)) is not None:
-                self._tell(*told)
+                self._log_output(line)
+            elif (event := parse_event(line)) is not None:
+                self._emit(*event)
         return await self._child.wait()
 
-    def _write_down(self, line: bytes) -> None:
+    def _log_output(self, line: bytes) -> None:
         """Log a line of the user's program, and pass it on as a terminal would show it."""
         shown = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar the newest state
         with self._program.log.open("ab") as file:
             file.write(shown + b"\n")
-        self._tell("says", {"line": shown.decode(errors="replace")})
+        self._emit("says", {"line": shown.decode(errors="replace")})
 
     def stop(self) -> None:
-        """Ask it to end."""
+        """Ask the process to end."""
         self._signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """End it at once, with all that it has started."""
+        """Kill the process and all its descendants."""
         if self._program.is_own and self._child.stdin is not None:
-            self._child.stdin.close()  # then its keeper kills it
+            self._child.stdin.close()  # then its reaper kills it
         else:
             self._signal(signal.SIGKILL)
 
@@ -284,7 +284,7 @@ class Child:
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """Yield the lines, of any length."""
+    """Yield the lines of a stream, however long they are."""
     parts: list[bytes] = []
     while chunk := await stream.read(CHUNK_BYTES):
         first, *others = chunk.split(b"\n")
