@@ -1,4 +1,4 @@
-"""Addresses as people write them, and whether somebody listens there."""
+"""Parses HOST:PORT addresses, and probes whether a process listens at one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Answer = Literal["accepted", "refused", "silent"]
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of "HOST:PORT" or "[IPv6]:PORT". Raises `ConfigError`."""
+    """Return host and port of "HOST:PORT" or "[IPv6]:PORT". Raises `ConfigError`."""
     host, colon, port = address.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -25,12 +25,12 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The reverse of `split_address`."""
+    """Return "HOST:PORT", with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can mean this one by it."""
+    """Return whether `host` is a loopback address or "localhost"."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -38,7 +38,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Return whether it stands for all addresses of a machine, and so is none to connect to."""
+    """Return whether `host` stands for all interfaces, and so cannot be connected to."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -46,17 +46,17 @@ def is_wildcard(host: str) -> bool:
 
 
 def reachable(address: str, *, name: str = "127.0.0.1") -> str:
-    """Return where processes reach what listens at `address`, by default those of this machine.
+    """Return the address at which to connect to a server that listens at `address`.
 
     Args:
-        name: what they call this machine.
+        name: of this host, which replaces a wildcard; the default suits local processes.
     """
     host, port = split_address(address)
     return join_address(name, port) if is_wildcard(host) else address
 
 
 async def dial(address: str, timeout_s: float) -> Answer:
-    """Open a connection and close it: what the machine at `address` says to that."""
+    """Open and close a TCP connection to `address`, and return how its host answered."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(timeout_s):

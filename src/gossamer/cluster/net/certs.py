@@ -1,9 +1,9 @@
-"""A private certificate authority for one cluster, and what each process loads of it.
+"""A private certificate authority for one cluster, and the credentials of each process.
 
 A peer is known by its name, `coordinator`, `worker-<i>` or `syncer-<i>`, which is its certificate's
-common name and one of its alternative names. Whoever connects verifies that name rather than an
-address, so a worker may move, and nobody who holds another worker's certificate can pass for it.
-`revocations` says how a name's earlier certificates are told from its present one.
+common name and one of its alternative names. Clients verify that name rather than an address, so a
+worker may move, and the holder of another worker's certificate cannot impersonate it. `revocations`
+explains how a name's earlier certificates are distinguished from its current one.
 """
 
 from __future__ import annotations
@@ -44,31 +44,31 @@ _log = logging.getLogger(__name__)
 
 
 def worker_name(worker: int) -> str:
-    """The name of a worker's certificate."""
+    """Return the name in a worker's certificate."""
     return f"worker-{worker}"
 
 
-def peer_name(place: int, num_workers: int | None = None, num_syncers: int | None = None) -> str:
-    """The name of the process at a place; those after the workers' are syncers.
+def peer_name(peer_id: int, num_workers: int | None = None, num_syncers: int | None = None) -> str:
+    """Return the certificate name for a peer id; the ids after the workers' are syncers.
 
     Args:
-        num_workers: that the run was planned with; None: all are workers.
-        num_syncers: of the run, after which more workers may come; None: none do.
+        num_workers: that the run was planned with; None: all peers are workers.
+        num_syncers: of the run, after whose ids more workers may follow; None: none do.
     """
-    if num_workers is None or place < num_workers:
-        return worker_name(place)
-    if num_syncers is not None and place >= num_workers + num_syncers:
-        return worker_name(place)
-    return f"syncer-{place - num_workers}"
+    if num_workers is None or peer_id < num_workers:
+        return worker_name(peer_id)
+    if num_syncers is not None and peer_id >= num_workers + num_syncers:
+        return worker_name(peer_id)
+    return f"syncer-{peer_id - num_workers}"
 
 
-def describe_peer(place: int, num_workers: int, num_syncers: int) -> str:
-    """Return the name of the process at a place for people, such as "syncer 0"."""
-    return peer_name(place, num_workers, num_syncers).replace("-", " ")
+def describe_peer(peer_id: int, num_workers: int, num_syncers: int) -> str:
+    """Return a peer's name for messages, such as "syncer 0"."""
+    return peer_name(peer_id, num_workers, num_syncers).replace("-", " ")
 
 
 def peer_id_of(name: str, num_workers: int, num_syncers: int | None = None) -> int | None:
-    """The reverse of `peer_name`; None for any other name."""
+    """Return the peer id for a certificate name; None unless it is a worker's or a syncer's."""
     role, _, index = name.partition("-")
     if not (index.isascii() and index.isdigit()):
         return None
@@ -79,7 +79,7 @@ def peer_id_of(name: str, num_workers: int, num_syncers: int | None = None) -> i
     return int(index)
 
 
-# -------------------------------------------------------------------------------------- to issue
+# ------------------------------------------------------------------------------------------ issuing
 
 
 def issue(
@@ -108,8 +108,8 @@ def issue(
         raise ConfigError(f"at least one worker, got {num_workers}")
     if num_syncers < 0:
         raise ConfigError(f"no syncers, or some, got {num_syncers}")
-    places = range(num_workers + num_syncers)
-    names = [COORDINATOR, *(peer_name(place, num_workers) for place in places)]
+    peer_ids = range(num_workers + num_syncers)
+    names = [COORDINATOR, *(peer_name(peer_id, num_workers) for peer_id in peer_ids)]
     alternatives = [_alternative(host) for host in hosts]
     present = sorted(p.name for p in folder.glob("*.pem")) if folder.is_dir() else []
     if present and not extend:
@@ -128,9 +128,9 @@ def issue(
     if extend:
         authority, key = _load_authority(folder)
         editions = read_editions(folder, _authority_id(authority))
-        there = [name for name in ("ca", *names) if f"{name}.pem" in present]
-        written += _renew([folder / f"{name}.pem" for name in there], authority, key)
-        names = [name for name in names if name not in there]
+        existing = [name for name in ("ca", *names) if f"{name}.pem" in present]
+        written += _renew([folder / f"{name}.pem" for name in existing], authority, key)
+        names = [name for name in names if name not in existing]
     else:
         key = ec.generate_private_key(ec.SECP256R1())
         authority = _authority(key)
@@ -370,7 +370,7 @@ def _encoded(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write_new(path: Path, content: bytes, mode: int) -> None:
-    """Never opens a file that is there, and never lets others see a key even for a moment."""
+    """Create a file with `mode`: never overwrite one, and never expose a key even for a moment."""
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     except FileExistsError:  # of a pair that was half made
@@ -381,7 +381,7 @@ def _write_new(path: Path, content: bytes, mode: int) -> None:
         file.write(content)
 
 
-# --------------------------------------------------------------------------------------- to use
+# ------------------------------------------------------------------------------------------ loading
 
 
 @dataclass(frozen=True)
@@ -392,7 +392,7 @@ class Credentials:
         name: `coordinator`, `worker-<i>` or `syncer-<i>`.
         ca: the authority's certificate, PEM.
         certificate, key: this process's own, PEM.
-        folder: that they were read from.
+        folder: from which they were read.
     """
 
     name: str
@@ -441,7 +441,7 @@ class Credentials:
 
     @cached_property
     def ends(self) -> dict[str, datetime]:
-        """Return when the authority's certificate and this one expire, by whose they are."""
+        """Return when the authority's certificate and this one expire, by holder."""
         return {AUTHORITY: identity_of(self.ca).end, self.name: identity_of(self.certificate).end}
 
     def for_server(self) -> grpc.ServerCredentials:
@@ -483,7 +483,7 @@ def _edition(certificate: x509.Certificate) -> int:
 
 
 def common_name(certificate: x509.Certificate) -> str:
-    """The name that a certificate is for."""
+    """Return the common name of a certificate; empty if it has none."""
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[0].value) if names else ""
 
@@ -523,7 +523,7 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
 
 
 def certified_worker(folder: Path, role: str = "worker") -> int:
-    """Return whose certificate a folder holds, where it is one worker's. Raises `ConfigError`.
+    """Return the index in the only certificate of a role in a folder. Raises `ConfigError`.
 
     Args:
         role: "worker" or "syncer".
@@ -543,7 +543,7 @@ def certified_worker(folder: Path, role: str = "worker") -> int:
 def own_credentials(
     folder: Path | None, index: int | None, role: str = "worker"
 ) -> tuple[int | None, Credentials | None]:
-    """Return a process's index, which its certificate may tell, and the certificate in `folder`.
+    """Return a process's index (by default its certificate's) and its credentials from `folder`.
 
     Raises `ConfigError`.
     """

@@ -1,4 +1,4 @@
-"""gRPC's channels and servers, with every time-out derived from the run's one keepalive."""
+"""gRPC channels and servers, with every timeout derived from the run's keepalive."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take s
 
 
 def _common_options(keepalive_s: float, largest_bytes: int, *, carries_payload: bool) -> Options:
-    """Return the options by which a connection without an answer is lost; for both ends.
+    """Return the options, for both ends, that decide when a silent connection counts as lost.
 
     gRPC closes a connection whose ping is not answered in time, however much else arrives on it,
-    and pings also to measure the bandwidth. A ping waits behind all payload in the socket's buffer.
-    So only connections without payload tell by pings whether the other end lives; transfers are
+    and also pings to measure the bandwidth. A ping waits behind all payload in the socket's buffer.
+    So pings show whether the other end is alive only on connections without payload; transfers are
     watched by their progress (`Route.is_slow`).
     """
     # The kernel takes this as TCP_USER_TIMEOUT. It covers a full queue, and a retransmission.
@@ -54,7 +54,7 @@ def open_channel(
     largest_bytes: int,
     carries_payload: bool = False,
 ) -> aio.Channel:
-    """Return a channel that connects again and again until it is connected.
+    """Return a channel that keeps reconnecting until it is connected.
 
     Args:
         peer: the name in the certificate that its other end has to have.
@@ -66,7 +66,7 @@ def open_channel(
         ("grpc.min_reconnect_backoff_ms", _ms(CONNECT_KEEPALIVES * keepalive_s)),  # a time-out too
         ("grpc.max_reconnect_backoff_ms", 1000),
         ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
-        ("grpc.enable_http_proxy", 0),  # one for the web leads to no other process of a run
+        ("grpc.enable_http_proxy", 0),  # a web proxy leads to no other process of a run
         ("grpc.enable_retries", 0),  # retries are ours: a message is delivered once
     ]
     if credentials is None:
@@ -88,7 +88,7 @@ def new_server(
     handshake_s: float = 10.0,
     carries_payload: bool = False,
 ) -> tuple[aio.Server, str]:
-    """Return a server that has its port and is still to be started, and its address.
+    """Return a server that is bound but not yet started, and its address.
 
     Args:
         listen: HOST:PORT; port 0 takes a free one.
@@ -130,7 +130,7 @@ def new_server(
 
 @contextmanager
 def cancellable() -> Iterator[None]:
-    """Raise `CancelledError` in place of a call's error if the task was cancelled meanwhile.
+    """Raise `CancelledError` instead of a call's error if the task was cancelled meanwhile.
 
     gRPC swallows a cancellation that comes just when the call fails. A loop that repeats the call
     would then never end.
@@ -160,12 +160,12 @@ def caller_of(context: aio.ServicerContext[Any, Any]) -> Identity | None:
 
 @dataclass(frozen=True)
 class ProcessLink:
-    """The way in which a process is connected with the others of its run.
+    """The network settings of a process: where it listens, and how it reaches the others.
 
     Args:
         coordinator: its address, HOST:PORT.
         listen: where this process listens, HOST:PORT; port 0 takes a free one.
-        advertise: the address that the others are told; by default the one listened on.
+        advertise: the address that peers connect to; by default the one listened on.
         credentials: this process's certificate; None on loopback only.
         rate, delay_s: of a slow link to imitate, in bytes per second and seconds.
     """
@@ -179,15 +179,15 @@ class ProcessLink:
 
 
 def connections_of(processes: int) -> int:
-    """Return how many connections so many processes may have to one.
+    """Return how many connections a server must allow for a run of `processes` processes.
 
-    These are two each, those that are broken, and a few to ask for the status.
+    That is two for each, as many broken ones, and a few for status requests.
     """
     return 64 + 4 * processes
 
 
 def call_timeout_s(keepalive_s: float) -> float:
-    """Return how long one request to the coordinator may take, which may dial meanwhile."""
+    """Return the timeout of a request to the coordinator, which may dial a worker meanwhile."""
     return max(_CALL_TIMEOUT_LEAST_S, 2 * keepalive_s)
 
 

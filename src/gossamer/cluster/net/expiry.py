@@ -1,6 +1,6 @@
 """Warnings of certificates that expire during a run.
 
-TLS checks dates only when it connects. A run therefore goes on after an expiry, and fails when a
+TLS checks dates only when it connects. A run therefore continues after an expiry, and fails when a
 connection has to be opened, perhaps days later and with a message that names no cause.
 """
 
@@ -24,18 +24,18 @@ def expired(ends: Mapping[str, datetime]) -> str | None:
     """Return which certificates have expired and what to do; None if none has.
 
     Args:
-        ends: the end of each certificate, by whose it is.
+        ends: the expiry time of each certificate, by holder.
     """
     now = utc_now()
     over = {name: end for name, end in ends.items() if end <= now}
-    return _sentence(over, now) if over else None
+    return _warning(over, now) if over else None
 
 
 class ExpiryNotes:
-    """Says when a certificate has a month left, a week, a day, an hour, and when it has expired."""
+    """Warns when a certificate has a month, a week, a day or an hour left, and when it expires."""
 
     def __init__(self) -> None:
-        self._told: dict[str, int] = {}  # by name: how many of these times had come
+        self._stages: dict[str, int] = {}  # by name: how many of these stages were reached
 
     def due(self, ends: Mapping[str, datetime]) -> list[str]:
         """Return the warnings that are due now; `ends` as in `expired`."""
@@ -43,18 +43,18 @@ class ExpiryNotes:
         by_stage: dict[int, dict[str, datetime]] = {}
         for name, end in ends.items():
             stage = sum(end - now <= ahead for ahead in _WARNINGS_AHEAD)
-            if stage > self._told.get(name, 0):
+            if stage > self._stages.get(name, 0):
                 by_stage.setdefault(stage, {})[name] = end
-            self._told[name] = stage
-        return [_sentence(group, now) for group in by_stage.values()]
+            self._stages[name] = stage
+        return [_warning(group, now) for group in by_stage.values()]
 
 
-def _sentence(ends: Mapping[str, datetime], now: datetime) -> str:
+def _warning(ends: Mapping[str, datetime], now: datetime) -> str:
     names, end = list(ends), min(ends.values())
-    whose = ", ".join(names[:_NAMES_SHOWN])
+    holders = ", ".join(names[:_NAMES_SHOWN])
     if len(names) > _NAMES_SHOWN:
-        whose += f" and {len(names) - _NAMES_SHOWN} more"
-    what = f"the certificate{'s' if len(names) > 1 else ''} of {whose}"
+        holders += f" and {len(names) - _NAMES_SHOWN} more"
+    what = f"the certificate{'s' if len(names) > 1 else ''} of {holders}"
     verb = "expired" if end <= now else "will expire"
     return (
         f"{what} {verb} on {end:%Y-%m-%d %H:%M} UTC, and from then on new connections fail; renew "

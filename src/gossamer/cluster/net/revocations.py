@@ -4,6 +4,9 @@ Each certificate of a name belongs to an *edition*: 0, until the name is revoked
 Revoking begins a higher edition, and all certificates of lower ones are refused. So the lost
 certificate need not be at hand, renewed copies of it are refused too, and two lists merge by their
 maximum.
+
+A certificate carries its edition as an alternative name. The coordinator stores the valid editions
+and sends them with each view. Servers check a caller's edition; clients let TLS check the server's.
 """
 
 from __future__ import annotations
@@ -74,12 +77,12 @@ def write_editions(folder: Path, authority: str, editions: Mapping[str, int]) ->
 
 
 def newer_editions(editions: Mapping[str, int], known: Mapping[str, int]) -> dict[str, int]:
-    """Return those of `editions` that are higher than the known ones."""
+    """Return the entries of `editions` that are higher than the known ones."""
     return {name: edition for name, edition in editions.items() if edition > known.get(name, 0)}
 
 
 def why_revoked(name: str) -> str:
-    """Return what the holder of a revoked certificate is told."""
+    """Return the message for the holder of a revoked certificate."""
     return (
         f"this certificate of {name} was revoked; only the {name}.pem and {name}-key.pem that the "
         f"last `gossamer certs --revoke {name}` has written are accepted"

@@ -1,7 +1,7 @@
 """Finds the reason why a secure connection fails: gRPC calls all of them "unavailable".
 
-A refused certificate stays refused, so whoever waits for a coordinator must tell it from a
-coordinator that is away. Python's own TLS says which it is.
+A refused certificate stays refused, so a process that waits for a coordinator must distinguish that
+from a coordinator that is down. Python's own TLS reports which it is.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from gossamer.cluster.net.expiry import expired
 async def tls_fault(
     address: str, credentials: Credentials | None, timeout_s: float, peer: str = COORDINATOR
 ) -> str | None:
-    """Return the fault of this connection's certificates, None where none is known."""
+    """Return what is wrong with the certificates for a connection; None if nothing is found."""
     if credentials is not None and (cause := expired(credentials.ends)):
         return cause
     try:
         if await _greeted(address, credentials, timeout_s, peer):
             return _wants_tls(address) if credentials is None else None
-        # gRPC hangs up on a certificate without a word. So does a process that ends, but once.
+        # gRPC closes silently on a refused certificate. So does an exiting process, but only once.
         if await _greeted(address, credentials, timeout_s, peer):
             return None
     except ssl.SSLCertVerificationError as error:
@@ -41,7 +41,7 @@ async def tls_fault(
             return f"{address} does not speak TLS; start it with certificates, or join without"
         return f"{address} refuses this certificate: {reason}"
     except OSError:
-        return None  # nobody there, or gone again
+        return None  # no server, or it has just ended
     if credentials is None:
         return _wants_tls(address)
     return f"{address} refuses this certificate; was it issued by the same authority?"
@@ -50,7 +50,7 @@ async def tls_fault(
 async def _greeted(
     address: str, credentials: Credentials | None, timeout_s: float, peer: str
 ) -> bool:
-    """Return whether the server still speaks after seeing our certificate. Raises `OSError`."""
+    """Return whether the server sends data after seeing our certificate. Raises `OSError`."""
     host, port = split_address(address)
     async with asyncio.timeout(timeout_s):
         reader, writer = await asyncio.open_connection(

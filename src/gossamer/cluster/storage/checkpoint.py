@@ -3,6 +3,17 @@
 A worker's are folders like `round-000012`, with `worker.safetensors` and `state.json`. A folder
 gets its name when both files are complete, and old ones are removed. A syncer saves what it has
 merged, in folders like `merge-000000012`.
+
+Each time that a run restarts from checkpoints begins a new *generation*. Checkpoints are compared
+by generation first and by round second, so that a run never goes back to what a lost worker had
+trained alone. A checkpoint also names the workers without which its last average was repeated:
+their checkpoints of that round may hold another result, and do not count.
+
+A syncer of a large model has a file for each fragment. It writes those that were merged, and takes
+the others over by hard links; its two checkpoints share no file.
+
+`state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). Damaged
+checkpoints are never offered or loaded.
 """
 
 from __future__ import annotations
@@ -73,7 +84,7 @@ class Snapshot(NamedTuple):
     def of_worker(
         cls, replica: Replica, state: MethodState, left_out: Sequence[int] = ()
     ) -> Snapshot:
-        """Return the boundary before round `state.rounds_completed`; the tensors are no copies."""
+        """Return a worker's state before round `state.rounds_completed`, without copying it."""
         tensors = tensors_by_name(replica, state_tensors(state)) | moments_of(replica)
         document = {
             "state": state_scalars(state),
@@ -85,14 +96,14 @@ class Snapshot(NamedTuple):
         return cls(state.rounds_completed, tensors, document)
 
     def copied(self) -> Snapshot:
-        """Return a worker's snapshot in host memory of its own, so that training can go on."""
+        """Return a copy of a worker's snapshot in host memory, so that training can continue."""
         return self._replace(tensors={name: host_copy(t) for name, t in self.tensors.items()})
 
 
 class Checkpoints:
     """The checkpoints of one process. Damaged ones are skipped with a warning.
 
-    Whatever reads or removes them raises `UnknownVersion` if another release has written one.
+    Methods that read or remove checkpoints raise `UnknownVersion` for an unknown layout.
 
     Args:
         root: folder of this process.
@@ -121,24 +132,24 @@ class Checkpoints:
         self._written: dict[int, dict[str, int]] = {}  # by this process: checksums of their files
 
     def numbers(self) -> tuple[int, ...]:
-        """Return the numbers of the undamaged ones, ascending; reads each one's files once."""
-        return tuple(number for number in self._found() if self._is_whole(number))
+        """Return the numbers of the valid checkpoints, ascending; each is verified only once."""
+        return tuple(number for number in self._found() if self._is_valid(number))
 
     def _found(self) -> dict[int, Path]:
-        """Return the complete ones, damaged or not, after checking the versions of new ones."""
+        """Return the complete checkpoints, damaged or not, after checking new ones' versions."""
         found = complete(self.root, self.stem)
         unread = [folder for n, folder in found.items() if self._documents.get(n) is None]
         check_versions(unread, [SCHEMA_VERSION])
         return found
 
     def damaged(self) -> set[int]:
-        """Return the numbers of the damaged ones, which are read again at the next use."""
+        """Return the numbers of the damaged checkpoints; they are verified again at next use."""
         found = set(complete(self.root, self.stem)).difference(self.numbers())
         for number in found:
             del self._documents[number]
         return found
 
-    def _is_whole(self, number: int) -> bool:
+    def _is_valid(self, number: int) -> bool:
         if number not in self._documents:
             try:
                 self._documents[number] = self._document(number)
@@ -163,28 +174,28 @@ class Checkpoints:
         return document | {"state": scalars}, named
 
     def offer(self) -> Offer:
-        """Return the undamaged ones of the newest generation."""
+        """Return the valid checkpoints of the newest generation."""
         return Offer.of({number: self._documents[number] or {} for number in self.numbers()})
 
     def _folder(self, number: int) -> Path:
         return self.root / f"{self.stem}{number:0{self.digits}d}"
 
     def take_over(self) -> None:
-        """Keep the process that had the folder before from writing to it, should it be alive.
+        """Take the folder over, so that its previous process cannot write to it if still alive.
 
-        It may have been frozen, and given up, while it saved. Call this when the coordinator has
-        decided that this process takes part. Raises `ConfigError` as `sweep` does.
+        That process may have been frozen, and evicted, while it saved. Call this when the
+        coordinator has decided that this process takes part. Raises `ConfigError` as `sweep` does.
         """
         token = f"{self.run_id} {uuid.uuid4().hex}"
         try:
             self.root.mkdir(parents=True, exist_ok=True)
-            self._hold()
+            self._acquire_lock()
             (self.root / OWNER).write_text(token)
             self._token = token
         except OSError:  # the disk is full: the next checkpoint says so
             self._token = None
 
-    def _hold(self) -> None:
+    def _acquire_lock(self) -> None:
         """Lock the folder until `release`, unless an earlier process of the run still has it."""
         until_s = time.monotonic() + FORKS_END_S
         while self._lock is None:
@@ -198,7 +209,7 @@ class Checkpoints:
                 time.sleep(0.2)
 
     def release(self) -> None:
-        """Leave the folder to others."""
+        """Release the folder's lock."""
         if self._lock is not None:
             self._lock.release()
 
@@ -227,7 +238,7 @@ class Checkpoints:
             return
         self._found()  # what another release has left incomplete is not ours to remove
         with suppress(OSError):  # the disk is full or read-only: the next checkpoint says so
-            self._hold()
+            self._acquire_lock()
         if self._lock is not None:
             for folder in sweep(self.root, self.stem):
                 self._warn(f"{folder} has no state.json; this checkpoint is removed")
@@ -249,9 +260,9 @@ class Checkpoints:
             **document,
         }
         try:
-            with written_atomically(folder) as aside:
-                write_tensors(aside / self.file, tensors)
-                checksums = seal(aside, document, self._write_parts(number, aside, parts))
+            with written_atomically(folder) as temporary:
+                write_tensors(temporary / self.file, tensors)
+                checksums = seal(temporary, document, self._write_parts(number, temporary, parts))
                 self._check_owner()  # writing takes long, and longer if the process was frozen
         except OSError as error:
             raise OSError(f"cannot write checkpoint {folder}: {error}") from None
@@ -268,7 +279,7 @@ class Checkpoints:
     def _write_parts(
         self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
     ) -> dict[str, int]:
-        """Write the parts that have changed, link the others, and return the checksums of these.
+        """Write the changed parts, hard-link the others, and return the checksums of the latter.
 
         They are linked to the checkpoint that is about to be removed. So those that are kept share
         no file, and a damaged file spoils only one of them. One part after the other is
@@ -319,7 +330,7 @@ class WorkerCheckpoints(Checkpoints):
         return self._folder(later[-1]).rename(kept)
 
     def load(self, round_index: int, replica: Replica, blank: MethodState) -> MethodState:
-        """Put the replica back as it was, and the method's state, whose tensors are `blank`'s.
+        """Restore the replica, and return the method's state, loaded into `blank`'s tensors.
 
         Checkpoints of later rounds are removed, as the run does these again.
 
@@ -337,7 +348,7 @@ class WorkerCheckpoints(Checkpoints):
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
         for later in [r for r in self._found() if r > round_index]:
-            remove(self._folder(later))  # rounds that the run does anew
+            remove(self._folder(later))  # rounds that the run repeats
         tensors = state_tensors(blank) | below("state.", others)
         return _state(path, blank, tensors, document)
 
@@ -367,7 +378,7 @@ class SyncerCheckpoints(Checkpoints):
     kept = 2
 
     def save(self, state: MethodState, parts: Mapping[str, Sequence[slice]] | None = None) -> int:
-        """Write the state, and return its number. On disk when this returns.
+        """Write a checkpoint of the state, wait until it is on disk, and return its number.
 
         Args:
             parts: see `gossamer.methods.base.Method.syncer_parts`. Each gets a file, which is
@@ -405,7 +416,7 @@ class SyncerCheckpoints(Checkpoints):
         return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
 
     def forget(self) -> None:
-        """Remove all of them, as the run begins anew."""
+        """Remove all checkpoints, because the run starts over."""
         self._written.clear()
         for number in self._found():
             remove(self._folder(number))
@@ -424,34 +435,34 @@ def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
     for path in files:
         for key, values in StoredTensors(path).items():
             name, _, offset = key.partition("@")
-            place = vectors[name][int(offset) :][: len(values)] if name in vectors else None
-            if place is None or (place.shape, place.dtype) != (values.shape, values.dtype):
+            target = vectors[name][int(offset) :][: len(values)] if name in vectors else None
+            if target is None or (target.shape, target.dtype) != (values.shape, values.dtype):
                 raise CheckpointError(f"{path} is of another model")
-            place.copy_(values)
+            target.copy_(values)
             missing -= len(values)
     if missing:
         raise CheckpointError(f"{files[0].parent} is of another model")
 
 
 def _read_into(
-    path: Path, saved: Mapping[str, Tensor], places: dict[str, Tensor]
+    path: Path, saved: Mapping[str, Tensor], targets: dict[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Copy each tensor of `path` into its place in memory, and return those that have none.
+    """Copy the tensors of `path` into the `targets` of the same name, and return the others.
 
     Raises `CheckpointError` where files are damaged or of another model.
     """
     others: dict[str, Tensor] = {}
     for name in saved:
-        place = places.pop(name, None)
-        if place is None:
+        target = targets.pop(name, None)
+        if target is None:
             others[name] = saved[name]
-        elif isinstance(saved, StoredTensors) and saved.fits(name, place):
-            saved.read_into(name, place)
+        elif isinstance(saved, StoredTensors) and saved.fits(name, target):
+            saved.read_into(name, target)
         else:
             tensor = saved[name]
-            if place.shape != tensor.shape or place.dtype != tensor.dtype:
+            if target.shape != tensor.shape or target.dtype != tensor.dtype:
                 raise CheckpointError(f"{path} is of another model")
-            place.copy_(tensor)
-    if places:
-        raise CheckpointError(f"{path} has no {', '.join(places)}")
+            target.copy_(tensor)
+    if targets:
+        raise CheckpointError(f"{path} has no {', '.join(targets)}")
     return others

@@ -17,7 +17,7 @@ from gossamer.utils.run_files import SYNCER_GLOB, WORKER_GLOB
 
 
 class FolderSettings(NamedTuple):
-    """What a process has written down of its run.
+    """The settings that a process has recorded of its run.
 
     Args:
         configuration: see `Job.configuration`.
@@ -50,11 +50,11 @@ def _lines_with(path: Path, part: bytes) -> Iterator[dict[str, Any]]:
 def restart_warning(
     home: Path, run_id: str, configuration: Mapping[str, Any], *, option: str
 ) -> str | None:
-    """Return a warning if a run begins at round 0 beside checkpoints of the same settings.
+    """Return a warning if a run starts at round 0 although checkpoints of its settings exist.
 
     Args:
         home: where its processes make their folders. With "{run}" in it, each run has a folder of
-            its own, and those beside it are searched.
+            its own, and the sibling folders are searched.
         option: how the user names that folder, with {} for it.
     """
     found = [
@@ -98,14 +98,14 @@ def _earlier_run(
         return None
     rounds, time_s, _ = max(saved)
     folders = dict.fromkeys(folder for _, _, folder in saved)
-    told = next(filter(None, map(settings_in, folders)), None)
-    if told is not None and _fixed(told.configuration) != _fixed(configuration):
+    recorded = next(filter(None, map(settings_in, folders)), None)
+    if recorded is not None and _fixed(recorded.configuration) != _fixed(configuration):
         return None
-    what = "checkpoints that may be" if told is None else "checkpoints"
+    what = "checkpoints that may be" if recorded is None else "checkpoints"
     return time_s, run, f"{what} of the same recipe" + (f", up to round {rounds}" if rounds else "")
 
 
 def _fixed(configuration: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that cannot change when a run goes on."""
+    """Return the settings that cannot change when a run is resumed."""
     train = {k: v for k, v in configuration["train"].items() if k not in ("rounds", "workers")}
     return {name: configuration[name] for name in ("seed", "method", "task")} | {"train": train}

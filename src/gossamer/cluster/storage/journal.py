@@ -14,14 +14,14 @@ from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.errors import UnknownVersion
 from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 
-KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are told in people's words too
+KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are copied to the journal
 
 
 class Journal:
-    """A worker's `metrics.jsonl`: a "round" event for each that it did, with the sums until then.
+    """A worker's `metrics.jsonl`: a "round" event for each round, with the totals until then.
 
-    A worker that comes back goes on with the file. It is made at the first boundary: a process that
-    is refused leaves nothing.
+    A restarted worker appends to the file. It is created at the first boundary, so that a process
+    that is refused leaves nothing behind.
 
     Args:
         root: the worker's folder.
@@ -39,10 +39,10 @@ class Journal:
         """The loss of the last round that earlier processes of this worker did."""
 
     def on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Take note of an event of the worker's."""
+        """Record an event of the worker; warn once if the file cannot be written."""
         try:
             self._note(kind, fields)
-        except (OSError, ValueError) as error:  # the second: a line is damaged, or unknown
+        except (OSError, ValueError) as error:  # the latter: a damaged or unknown line
             if not self._has_failed:
                 self._has_failed = True
                 self._warn(f"cannot write {self.path}: {error}; the run goes on without it")
@@ -57,7 +57,7 @@ class Journal:
             self._totals = RoundTotals(1, rounds[-1] if rounds else None)
         if kind in KEPT:
             self._write(kind, {"time_s": self._totals.time_s(time.monotonic()), **fields})
-        if kind == "joined":  # what the others did without it is none of its rounds
+        if kind == "joined":  # skip the rounds that the others did without this worker
             self._totals.rounds_told = max(self._totals.rounds_told, fields["round"])
         if kind == "boundary":
             now_s = time.monotonic()
@@ -69,7 +69,7 @@ class Journal:
                 self._write("round", event)
 
     def _reopened(self) -> list[dict[str, Any]]:
-        """Return the events of earlier sessions; a last line that a kill has torn is cut off."""
+        """Return the events of earlier sessions, and remove a last line that a kill has torn."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         if not self.path.is_file():
             return []

@@ -1,4 +1,9 @@
-"""Copies a process's files to a URL, for machines that lose their disk when they stop."""
+"""Copies a process's files to a URL, for hosts that lose their disk when they stop.
+
+Checkpoints and results are copied in the background, `state.json` last. A process whose folder has
+no checkpoint, or only older ones, fetches the newest complete one before it joins. Only `url_store`
+calls `fsspec`; `utils.urls` hides the secrets of a URL.
+"""
 
 from __future__ import annotations
 
@@ -48,17 +53,17 @@ class Home(NamedTuple):
         if "://" not in str(given):
             return cls(Path(given))
         shown, _ = split_query(UrlStore(str(given)).shown)
-        scheme, _, place = re.sub(f":?{re.escape(HIDDEN)}", "", shown).partition("://")
-        parts = [re.sub(r"[^\w.={}+-]", "-", part) for part in place.lstrip("@").split("/")]
+        scheme, _, location = re.sub(f":?{re.escape(HIDDEN)}", "", shown).partition("://")
+        parts = [re.sub(r"[^\w.={}+-]", "-", part) for part in location.lstrip("@").split("/")]
         return cls(Path("runs", scheme, *(part for part in parts if part.strip("."))), str(given))
 
     def below(self, name: str, *, run_id: str) -> Home:
-        """Return a folder in it; "{run}" stands for the beginning of the run's id."""
+        """Return the home of a subfolder; "{run}" is replaced by the start of the run's id."""
         folder = Path(str(self.folder).replace("{run}", run_id[:8])) / name
         if self.url is None:
             return Home(folder)
-        place, query = split_query(self.url.replace("{run}", run_id[:8]))
-        return Home(folder, f"{place.rstrip('/')}/{name}{query}")
+        location, query = split_query(self.url.replace("{run}", run_id[:8]))
+        return Home(folder, f"{location.rstrip('/')}/{name}{query}")
 
     def __repr__(self) -> str:
         return f"Home({self.folder!r}, {self.url and without_secrets(self.url)!r})"
@@ -91,22 +96,22 @@ class UrlCopy:
         self._withdrawn: tuple[str, ...] = ()
         self._copied: dict[str, tuple[int, int]] = {}  # size and time of each file then
 
-    # ------------------------------------------------------------------------------------- to it
+    # ------------------------------------------------------------------------------------ uploading
 
     def push(self) -> None:
         """Start copying the folder as it is now, and return at once."""
         waits = self._next is not None and not (self._next.running() or self._next.done())
         if not waits:  # a copy that has not started yet will include the new files
             self._next = self._thread.submit(self._store.attempt, self._copy)
-            self._next.add_done_callback(self._look)
+            self._next.add_done_callback(self._warn_of_failure)
 
     def withdraw(self, names: Sequence[str]) -> None:
-        """Start a copy as `push` does, after which these files or folders are not at the URL."""
+        """Start a copy as `push` does, which also removes these files or folders from the URL."""
         self._withdrawn = tuple(names)
         self.push()
 
     async def settle(self) -> None:
-        """Wait until all that was pushed is there, or the last copy has failed repeatedly."""
+        """Wait until all pushed files are copied, or the last copy has failed repeatedly."""
         ended = asyncio.get_running_loop().run_in_executor(None, self._finish)
         while not (await asyncio.wait([ended], timeout=TOLD_EVERY_S))[0]:
             self._warn(f"still copying to {self.url}; this process ends when that is done")
@@ -120,7 +125,7 @@ class UrlCopy:
             self.push()
         self._thread.shutdown()
 
-    def _look(self, copied: Future[None]) -> None:
+    def _warn_of_failure(self, copied: Future[None]) -> None:
         error = copied.exception()
         if error is not None:
             self._warn(
@@ -133,14 +138,14 @@ class UrlCopy:
         if self._may_have_uploads:
             self._abort_uploads()
         self._may_have_uploads = True
-        here = complete(self._folder, self._stem)
-        if here:
-            self._copy_checkpoint(*list(here.items())[-1], names)
+        local = complete(self._folder, self._stem)
+        if local:
+            self._copy_checkpoint(*list(local.items())[-1], names)
             remove(self._held)
         for name in self._withdrawn:
             if name in names:
                 self._store.remove(name)
-        for path in self._others():
+        for path in self._other_files():
             self._put(path, path.relative_to(self._folder).as_posix())
         self._may_have_uploads = False
 
@@ -155,22 +160,22 @@ class UrlCopy:
             )
 
     def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
-        """Copy a checkpoint, and remove all at the URL but this one and the one before it."""
+        """Upload a checkpoint, and remove all others from the URL except the one before it."""
         held = None if self._is_copied(folder / STATE) else self._hold(folder)
         if held is None:
-            return  # or it was replaced by a newer one, which is copied next
-        there = self._checkpoints(names)
-        for name in self._numbered(names).keys() - there.keys():
+            return  # already copied, or replaced by a newer one, which is copied next
+        remote = self._checkpoints(names)
+        for name in self._numbered(names).keys() - remote.keys():
             is_begun_here = any(copied.startswith(f"{name}/") for copied in self._copied)
             if not (name == folder.name and is_begun_here):
                 self._remove(name)
-        if there.get(folder.name) == (held / STATE).read_bytes():
+        if remote.get(folder.name) == (held / STATE).read_bytes():
             return  # it was fetched from there
-        if there.pop(folder.name, None) is not None:
+        if remote.pop(folder.name, None) is not None:
             self._remove(folder.name)  # its round was repeated
         for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
             self._put(path, f"{folder.name}/{path.name}")
-        others = {other: name for name, other in self._numbered(there).items()}
+        others = {other: name for name, other in self._numbered(remote).items()}
         before = max((other for other in others if other < number), default=None)
         for other, name in others.items():
             if other != before:
@@ -194,7 +199,7 @@ class UrlCopy:
         self._store.remove(f"{checkpoint}/{STATE}")  # incomplete from now on
         self._store.remove(checkpoint)
 
-    def _others(self) -> Iterator[Path]:
+    def _other_files(self) -> Iterator[Path]:
         """Yield the files that are not part of a checkpoint."""
         for path in sorted(self._folder.rglob("*")):
             parts = path.relative_to(self._folder).parts
@@ -203,16 +208,16 @@ class UrlCopy:
                 yield path
 
     def _is_copied(self, path: Path) -> bool:
-        return self._copied.get(path.relative_to(self._folder).as_posix()) == _about(path)
+        return self._copied.get(path.relative_to(self._folder).as_posix()) == _file_stamp(path)
 
     def _put(self, path: Path, name: str) -> None:
         """Copy a file if it has changed since the last copy."""
-        about = _about(path)
-        if self._copied.get(name) != about:
+        stamp = _file_stamp(path)
+        if self._copied.get(name) != stamp:
             self._store.put(path, name)
-            self._copied[name] = about
+            self._copied[name] = stamp
 
-    # ----------------------------------------------------------------------------------- from it
+    # ------------------------------------------------------------------------------------- fetching
 
     def bring_back(self, *, is_needed: bool, damaged: Container[int] = ()) -> None:
         """Fetch the newest complete checkpoint if the folder has none or an older one.
@@ -242,36 +247,36 @@ class UrlCopy:
 
     def _fetch(self, damaged: Container[int]) -> None:
         names = self._store.names()
-        there = self._checkpoints(names)
+        remote = self._checkpoints(names)
         metrics = self._folder / METRICS
         if METRICS in names and not metrics.is_file():
             self._store.get(METRICS, partial_of(metrics))
             partial_of(metrics).rename(metrics)
         found = complete(self._folder, self._stem).items()
-        here = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
-        ages = {_age(number, there[name]): name for name, number in self._numbered(there).items()}
+        local = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
+        ages = {_age(number, remote[name]): name for name, number in self._numbered(remote).items()}
         for age in sorted(ages, reverse=True):
-            if (here and age <= max(here)) or self._fetch_checkpoint(ages[age]):
+            if (local and age <= max(local)) or self._fetch_checkpoint(ages[age]):
                 return
 
     def _fetch_checkpoint(self, name: str) -> bool:
         """Fetch a checkpoint, and return whether it is undamaged."""
-        aside = partial_of(self._folder / name)
-        remove(aside)
+        temporary = partial_of(self._folder / name)
+        remove(temporary)
         try:
             for file in self._store.names(name):
-                self._store.get(f"{name}/{file}", aside / file)
-            read_sealed(aside)
-            appear(aside, self._folder / name)
+                self._store.get(f"{name}/{file}", temporary / file)
+            read_sealed(temporary)
+            appear(temporary, self._folder / name)
         except CheckpointError as error:
             self._warn(f"{error}; so is its copy at {self.url}; trying an older checkpoint")
             return False
         finally:
-            remove(aside)
+            remove(temporary)
         return True
 
     def _numbered(self, names: Iterable[str]) -> dict[str, int]:
-        """Return the numbers of those names that checkpoints have."""
+        """Return the checkpoint number for each of `names` that is a checkpoint's name."""
         found = (re.fullmatch(rf"{re.escape(self._stem)}([0-9]+)", name) for name in names)
         return {numbered[0]: int(numbered[1]) for numbered in found if numbered}
 
@@ -288,10 +293,10 @@ class UrlCopy:
         return states
 
 
-def _about(path: Path) -> tuple[int, int]:
+def _file_stamp(path: Path) -> tuple[int, int]:
     """Return the size and the time of a file, which show whether it has changed."""
-    about = path.stat()
-    return about.st_size, about.st_mtime_ns
+    stamp = path.stat()
+    return stamp.st_size, stamp.st_mtime_ns
 
 
 def _age(number: int, state: bytes) -> tuple[int, int]:

@@ -33,12 +33,12 @@ def supersede_results(root: Path | None, model: str, copies: UrlCopy | None) -> 
     """Move a worker's model and summary to `superseded/`, as they are not the run's result."""
     names = (model, FINAL, SUMMARY)
     if root is not None:
-        aside = root / "superseded"
-        remove(aside)
-        aside.mkdir()
+        target = root / "superseded"
+        remove(target)
+        target.mkdir()
         for name in names:
             if (root / name).exists():
-                (root / name).rename(aside / name)
+                (root / name).rename(target / name)
     if copies is not None:
         copies.withdraw(names)
 
@@ -49,15 +49,15 @@ def write_final(root: Path, replica: Replica) -> None:
     Raises `OSError` where the disk is full or may not be written to; nothing half-written stays.
     """
     root.mkdir(parents=True, exist_ok=True)
-    path, aside = root / FINAL, root / ".final.partial"
+    path, target = root / FINAL, root / ".final.partial"
     tensors = {
         "parameters": replica.parameters,
         "buffers": replica.buffers,
         "counters": replica.counters,
     }
     try:
-        write_tensors(aside, tensors)
-        aside.rename(path)
+        write_tensors(target, tensors)
+        target.rename(path)
     except OSError as error:
-        aside.unlink(missing_ok=True)
+        target.unlink(missing_ok=True)
         raise OSError(f"cannot write {path}: {error}") from None

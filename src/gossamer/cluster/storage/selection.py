@@ -1,8 +1,9 @@
 """Selects the workers' files whose average is the model of a run.
 
 Folders keep what the run has left behind: results of workers that took no part in its later rounds,
-checkpoints from before it went back, and averages that the others have repeated. Exports and the
-launcher's final model all use the rule that stands here.
+checkpoints from before it went back, and averages that the others have repeated. The run's model is
+the mean of the workers after one round. Only this module decides which files that means, for
+exports and for the launcher's final model.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class SavedModel:
-    """A worker's model on disk: its result, or that in a checkpoint.
+    """A worker's model on disk: its final result, or the model in a checkpoint.
 
     Args:
         path: the file with its vectors, or the folder that a program's model was saved to.
         rounds: completed by then; None for a result without its summary.
-        generation: None where the files do not tell.
+        generation: None if the files do not record it.
         left_out: workers without which an average of that round was repeated.
-        failure: why the worker takes its result for spoilt.
+        failure: why the worker considers its result spoilt.
     """
 
     worker: int
@@ -51,7 +52,7 @@ class Selection:
     """The models to average, all of one round.
 
     Args:
-        rounds: None if the files do not tell.
+        rounds: None if the files do not record them.
         is_final: the workers had finished the run.
         paths: of each model, by worker.
         left_out: why each other worker is not among them.
@@ -90,7 +91,7 @@ def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) 
 
     These are of the newest generation. If its newest round is the last of the run, they are the
     results of the workers that finished it. Otherwise they are the checkpoints that a resumed run
-    would go on from. Damaged checkpoints are skipped with a warning.
+    would continue from. Damaged checkpoints are skipped with a warning.
 
     Args:
         result: the name of the trained model in a worker's folder.
@@ -105,7 +106,7 @@ def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) 
     verified: set[SavedModel] = set()  # membership tests only
     while chosen := _choose([m for m in models if run_id is None or m.run_id in (run_id, None)]):
         # Only now, as reading all checkpoints of a large model takes minutes.
-        damaged = [model for model in chosen if model not in verified and not _is_whole(model)]
+        damaged = [model for model in chosen if model not in verified and not _is_valid(model)]
         if not damaged:
             paths = {model.worker: model.path for model in chosen}
             left_out = {
@@ -145,7 +146,7 @@ def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
             generation=label.get("generation", 0),
             left_out=tuple(label.get("left_out", ())),
         )
-        if label or _is_whole(model):  # which warns of the damage
+        if label or _is_valid(model):  # which warns of the damage
             models.append(model)
     if (folder / result).exists():
         summary = read_summary(folder)
@@ -164,8 +165,8 @@ def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
     return models
 
 
-def _is_whole(model: SavedModel) -> bool:
-    """Return whether a checkpoint has its checksums, and warn if not. Results have none."""
+def _is_valid(model: SavedModel) -> bool:
+    """Return whether a checkpoint matches its checksums, and warn if not. Results have none."""
     try:
         if not model.is_final:
             read_sealed(model.path.parent)
@@ -186,7 +187,7 @@ def _of_one_run(run: Path, models: list[SavedModel]) -> list[SavedModel]:
         return found
 
     if len(workers_by_run(models)) > 1:
-        models = [model for model in models if _is_whole(model)]  # the damage may be in an id
+        models = [model for model in models if _is_valid(model)]  # the damage may be in an id
     if len(runs := workers_by_run(models)) > 1:
         each = "; ".join(
             f"run {run_id[:8]} in {', '.join(map(worker_name, sorted(workers)))}"
@@ -214,10 +215,10 @@ def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
             _log.warning("no worker has a sound result: %s", finals[0].failure)
         return [model for model in finals if not model.failure] or finals
     checkpoints = [model for model in known if not model.is_final]
-    seats = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}
+    records = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}
     for model in checkpoints:
-        seats[model.worker].checkpoint_rounds += (model.rounds or 0,)
-    rounds = rounds_to_resume_from(seats.values(), num_rounds=last, in_step=True) or {}
+        records[model.worker].checkpoint_rounds += (model.rounds or 0,)
+    rounds = rounds_to_resume_from(records.values(), num_rounds=last, in_step=True) or {}
     return [model for model in checkpoints if rounds.get(model.worker) == model.rounds]
 
 

@@ -1,20 +1,21 @@
 """The event tape of a process: each answer that its method got, in order, for `gossamer replay`.
 
 `tape.jsonl` in the process's folder holds one line for each event. Payloads are not in it: the
-replay of their senders makes them again. What leaves a process rests on lines that are written by
-then, so a killed process loses none that others depend on.
+replay of their senders computes them again. Pending lines are written before anything leaves the
+process, so a killed process loses none that others depend on.
 
-    {"process": {...}}    whose tape it is; {"part": {...}}: its method begins, from which state
+    {"process": {...}}    whose tape it is; {"part": {...}}: its method starts, from which state
     ["recv",1,"outer"]    gives the key of an event the next number, from 0 on in each part
-    [0,412]               event 0 let a task go on, 412 microseconds after the event before
-    [0,412,"TimedOut"]    it brought an error, a number, or a view of the others
-    0                     it was there at once: the task that asked has not waited
-    [3,-1,17]             the same with what it brought
+    [0,412]               event 0 resumed a task, 412 microseconds after the previous event
+    [0,412,"TimedOut"]    the same with an outcome: an error, a number, or a view of the others
+    0                     event 0 was ready at once: the task that asked did not wait
+    [3,-1,17]             the same with an outcome
     {"at": 12, "sum": 5}  the boundary that is passed next, with a checksum of the parameters (null
-                          where the process was told to end there)
-    {"end": "finished"}   how the part ended; missing where the process was killed
+                          if the process was asked to stop there)
+    {"end": "finished"}   how the part ended; missing if the process was killed
 
-The `round_index` of a tag is told as the difference to the tag before, so that rounds are alike.
+The `round_index` of a tag is stored as the difference to the previous tag's, so that all rounds use
+the same keys.
 """
 
 from __future__ import annotations
@@ -39,15 +40,15 @@ R = TypeVar("R")
 TAPE = "tape.jsonl"
 TAPE_VERSION = 1
 FINISHED = "finished"  # the end of a part whose method has done all rounds
-KEYS_MAX = 1 << 16  # then they are numbered anew
-HOPS = 16  # of the event loop, in which all tasks that an event wakes have run
+KEYS_MAX = 1 << 16  # beyond this, the numbering of keys restarts
+HOPS = 16  # iterations of the event loop, in which all tasks that an event wakes have run
 
 
 class Tape:
-    """Writes a process's events down; implements `gossamer.runtime.interfaces.Recorder`.
+    """Records a process's events; implements `gossamer.runtime.interfaces.Recorder`.
 
     Args:
-        path: the file; a process that comes back goes on with it.
+        path: the file; a restarted process appends to it.
         about: what a replay has to know of this process.
         warn: called once where the file cannot be written; the run continues without it.
     """
@@ -61,8 +62,8 @@ class Tape:
         self._lines: list[str] = []  # not written yet
         self._numbers: dict[Key, int] = {}
         self._round = 0  # of the tag before
-        self._views: dict[Key, object] = {}  # as told last
-        self._lives: dict[int, bytes] = {}  # of letters' senders, as told last
+        self._views: dict[Key, object] = {}  # as last recorded
+        self._process_ids: dict[int, bytes] = {}  # of letters' senders, as last recorded
         self._began_s = asyncio.get_running_loop().time()
         self._now_us = 0
         self._turns = _Turns()
@@ -71,15 +72,15 @@ class Tape:
 
     @contextmanager
     def part(self, about: dict[str, Any]) -> Iterator[None]:
-        """Write down a run of the method, from its state to its end."""
+        """Record one run of the method, from its initial state to its end."""
         self._numbers = {}
         self._views = {}
-        self._lives = {}
+        self._process_ids = {}
         self._round = 0
         self._now_us = self._elapsed_us()
         self._open()
-        self._tell({"process": self._about})
-        self._tell({"part": {**about, "at_us": self._now_us}})
+        self._append({"process": self._about})
+        self._append({"part": {**about, "at_us": self._now_us}})
         self.leave()
         end = "stopped"
         try:
@@ -89,7 +90,7 @@ class Tape:
             end = kind_of(error)
             raise
         finally:
-            self._tell({"end": end, "at_us": self._elapsed_us()})
+            self._append({"end": end, "at_us": self._elapsed_us()})
             self.leave()
             self._close()
 
@@ -120,7 +121,7 @@ class Tape:
             os.close(self._file)
             self._file = None
 
-    def _tell(self, line: dict[str, Any]) -> None:
+    def _append(self, line: dict[str, Any]) -> None:
         self._lines.append(json.dumps(line, separators=(",", ":")))
 
     def _fail(self, error: Exception) -> None:
@@ -155,23 +156,23 @@ class Tape:
                 result = await work
             except CommError as error:
                 await asked.turn()
-                self._note(key, waited=asked.waited, outcome=kind_of(error))
+                self._record_event(key, waited=asked.waited, outcome=kind_of(error))
                 raise
             await asked.turn()
             outcome = result if isinstance(result, int) else None
-            self._note(key, waited=asked.waited, outcome=outcome)
+            self._record_event(key, waited=asked.waited, outcome=outcome)
             return result
 
     async def compute(self, key: Key, work: Awaitable[R]) -> R:
         with self._turns.asking() as asked:
             try:
                 result = await work
-            except GossamerError:  # the replay comes to it again
+            except GossamerError:  # the replay raises it again
                 await asked.turn()
-                self._note(key, waited=asked.waited)
+                self._record_event(key, waited=asked.waited)
                 raise
             await asked.turn()
-            self._note(key, waited=asked.waited)
+            self._record_event(key, waited=asked.waited)
             return result
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
@@ -180,33 +181,33 @@ class Tape:
             try:
                 checksum = await work
                 await asked.turn()
-            except Interrupted:  # told to end there, it has saved first
+            except Interrupted:  # asked to stop at this boundary, after saving
                 self._pass_boundary(completed, checksum, waited=asked.waited)
                 raise
             self._pass_boundary(completed, checksum, waited=asked.waited)
             self.leave()
 
     def _pass_boundary(self, completed: int, checksum: int | None, *, waited: bool) -> None:
-        self._tell({"at": completed, "sum": checksum})
-        self._note(("boundary",), waited=waited)
+        self._append({"at": completed, "sum": checksum})
+        self._record_event(("boundary",), waited=waited)
 
     def record_value(self, key: Key, value: R) -> R:
         if self._views.get(key) != value:
             self._views[key] = value
-            self._note(key, waited=False, outcome=value)
+            self._record_event(key, waited=False, outcome=value)
         return value
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:
         letter = take()
         if letter is not None:
             outcome: object = letter.step
-            if self._lives.get(letter.src) != letter.process_id:
-                self._lives[letter.src] = letter.process_id
+            if self._process_ids.get(letter.src) != letter.process_id:
+                self._process_ids[letter.src] = letter.process_id
                 outcome = [letter.step, letter.process_id.hex()]
-            self._note(key, waited=False, outcome=outcome)
+            self._record_event(key, waited=False, outcome=outcome)
         return letter
 
-    def _note(self, key: Key, *, waited: bool, outcome: object = None) -> None:
+    def _record_event(self, key: Key, *, waited: bool, outcome: object = None) -> None:
         number, passed_us = self._number(key), -1
         if waited:
             passed_us = max(1, self._elapsed_us() - self._now_us)
@@ -225,7 +226,7 @@ class Tape:
         if number is None:
             if len(self._numbers) >= KEYS_MAX:
                 self._numbers = {}
-                self._tell({"keys": 0})
+                self._append({"keys": 0})
             number = self._numbers[key] = len(self._numbers)
             self._lines.append(json.dumps(key, separators=(",", ":")))
         return number
@@ -241,31 +242,31 @@ class _Turns:
     def __init__(self) -> None:
         self._num_open = 0
         self._hops_left = 0
-        self._line: deque[asyncio.Future[None]] = deque()
+        self._queue: deque[asyncio.Future[None]] = deque()
 
-    def asking(self) -> _Asking:
-        """Return the context in which a task asks for something."""
-        return _Asking(self)
+    def asking(self) -> _Request:
+        """Return the context manager for one request of a task."""
+        return _Request(self)
 
     def begin(self) -> None:
-        """A task asks for something."""
+        """Register a task's request."""
         self._num_open += 1
-        self._stir()
+        self._note_activity()
 
     def end(self) -> None:
-        """Forget a question that has been answered, or is asked no longer."""
+        """Unregister a request that was answered or cancelled."""
         self._num_open -= 1
 
     async def wait(self) -> None:
         """Wait until nothing that another event has woken is left to run."""
         if self._hops_left:
             turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._line.append(turn)
+            self._queue.append(turn)
             await turn
-        self._stir()
+        self._note_activity()
 
-    def _stir(self) -> None:
-        """Note that tasks run now. With one open question no other event can come in between."""
+    def _note_activity(self) -> None:
+        """Note that tasks run now. With one open request no other event can come in between."""
         if self._hops_left:
             self._hops_left = HOPS
         elif self._num_open > 1:
@@ -275,17 +276,17 @@ class _Turns:
     def _hop(self) -> None:
         self._hops_left -= 1
         if not self._hops_left:
-            while self._line and self._line[0].done():  # who waited was cancelled
-                self._line.popleft()
-            if not self._line:
+            while self._queue and self._queue[0].done():  # its waiter was cancelled
+                self._queue.popleft()
+            if not self._queue:
                 return
-            self._line.popleft().set_result(None)
+            self._queue.popleft().set_result(None)
             self._hops_left = HOPS
         asyncio.get_running_loop().call_soon(self._hop)
 
 
-class _Asking:
-    """One question of a task.
+class _Request:
+    """One request of a task to its context.
 
     Attributes:
         waited: whether the task has waited for the answer, so that others ran meanwhile.
@@ -295,7 +296,7 @@ class _Asking:
         self._turns = turns
         self.waited = False
 
-    def __enter__(self) -> _Asking:
+    def __enter__(self) -> _Request:
         self._turns.begin()
         self._mark = asyncio.get_running_loop().call_soon(self._has_waited)
         return self
@@ -315,7 +316,7 @@ class _Asking:
 
 
 def _cut_torn_line(file: int) -> None:
-    """Cut what follows the last end of a line."""
+    """Truncate a file after its last newline."""
     end = os.lseek(file, 0, os.SEEK_END)
     while end:
         start = max(0, end - 4096)

@@ -1,7 +1,7 @@
 """Tensors on disk in the safetensors format, written straight from their memory.
 
 The library's own writer builds the whole file in memory first; a worker with a model that fills its
-machine has no room for that.
+host's memory has no room for that.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _PIECE_BYTES = 4 << 20  # written at a time
 _UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
 
 CLOSES = ThreadPoolExecutor(1, thread_name_prefix="closes-files")
-"""Ends large files that have no name: the system frees their memory while they are closed."""
+"""The thread that closes large unlinked files, which is slow: the system frees them meanwhile."""
 
 
 def storable(tensor: Tensor) -> Tensor:
@@ -41,15 +41,15 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
     # Largest elements first, so that each tensor lies at a multiple of its element's size.
     ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
     header: dict[str, dict[str, object]] = {}
-    place = 0
+    offset = 0
     for name, tensor in ordered:
-        end = place + tensor.numel() * tensor.element_size()
+        end = offset + tensor.numel() * tensor.element_size()
         header[name] = {
             "dtype": DTYPE_NAMES[tensor.dtype],
             "shape": list(tensor.shape),
-            "data_offsets": [place, end],
+            "data_offsets": [offset, end],
         }
-        place = end
+        offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
     with path.open("wb") as file:
@@ -92,30 +92,30 @@ class TemporaryTensors:
         self._handle, name = tempfile.mkstemp(".partial", ".aside-", folder)
         weakref.finalize(self, _close, self._handle).atexit = False
         Path(name).unlink()
-        self._about: list[tuple[torch.Size, torch.dtype, int]] = []  # with its place
+        self._entries: list[tuple[torch.Size, torch.dtype, int]] = []  # shape, dtype, offset
         with open(self._handle, "wb", closefd=False) as file:
             for make in tensors:
                 tensor = make()
-                self._about.append((tensor.shape, tensor.dtype, file.tell()))
+                self._entries.append((tensor.shape, tensor.dtype, file.tell()))
                 file.writelines(_pieces(tensor))
 
     def reads(self) -> list[Callable[[], Tensor]]:
         """Return a function for each tensor, which reads it."""
-        return [partial(self.read, index) for index in range(len(self._about))]
+        return [partial(self.read, index) for index in range(len(self._entries))]
 
     def read(self, index: int) -> Tensor:
         """Return a tensor in newly allocated memory. Raises `OSError`."""
-        shape, dtype, place = self._about[index]
+        shape, dtype, offset = self._entries[index]
         tensor = torch.empty(shape, dtype=dtype, device="cpu")
         memory = raw_bytes(tensor).numpy().data
         while memory:
-            count = os.preadv(self._handle, [memory], place)
+            count = os.preadv(self._handle, [memory], offset)
             if count == 0:
                 raise OSError("what was put aside on disk is not there any more")
-            memory, place = memory[count:], place + count
+            memory, offset = memory[count:], offset + count
         return tensor
 
 
 def read_tensors(path: Path) -> Iterator[tuple[str, Tensor]]:
-    """The tensors of a file, one in memory at a time. Raises `CheckpointError`."""
+    """Yield the tensors of a file, one in memory at a time. Raises `CheckpointError`."""
     yield from StoredTensors(path).items()

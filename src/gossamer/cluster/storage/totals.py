@@ -1,4 +1,4 @@
-"""Sums of the reports that workers make at their boundaries, for people and for the summary."""
+"""Sums of the reports that workers make at their boundaries, for progress and the summary."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Totals:
         return sum(self.bytes_by_kind.values())
 
     def plus(self, other: Totals) -> Totals:
-        """The sum of both."""
+        """Return the sum of these totals and `other`."""
         kinds = dict(self.bytes_by_kind)
         for kind, num_bytes in other.bytes_by_kind.items():
             kinds[kind] = kinds.get(kind, 0) + num_bytes
@@ -49,12 +49,12 @@ class Totals:
 
 
 class RoundTotals:
-    """The rounds of a run, each complete when all who take part have done it.
+    """The totals of a run by round; a round is complete when all who take part have done it.
 
     Args:
         num_workers: that the run was planned for.
-        earlier: the last "round" event of the session that this one goes on from, or "stopped".
-        num_syncers: at the places after the workers'; what they send and record counts too.
+        earlier: the last "round" or "stopped" event of the session that this one resumes.
+        num_syncers: with the peer ids after the workers'; what they send and record counts too.
     """
 
     def __init__(
@@ -65,9 +65,9 @@ class RoundTotals:
         num_syncers: int = 0,
     ) -> None:
         self._num_workers = num_workers
-        places = num_workers + num_syncers
-        self._former = [Totals() for _ in range(places)]  # of processes that have ended
-        self._present = [Totals() for _ in range(places)]
+        num_peers = num_workers + num_syncers
+        self._former = [Totals() for _ in range(num_peers)]  # of processes that have ended
+        self._present = [Totals() for _ in range(num_peers)]
         self._passed: dict[int, int] = {}  # worker: rounds completed
         self._losses: dict[int, dict[int, float]] = {}  # by round, worker
         self._began_s: float | None = None
@@ -77,13 +77,13 @@ class RoundTotals:
         self._earlier_s = 0.0 if earlier is None else float(earlier["time_s"])
 
     def started(self, worker: int) -> None:
-        """A new process of this worker begins; what the last one told stays."""
+        """Note that a worker has a new process; the totals of its previous one are kept."""
         self._former[worker] = self._former[worker].plus(self._present[worker])
         self._present[worker] = Totals()
         self._passed.pop(worker, None)
 
     def boundary(self, worker: int, fields: Mapping[str, Any], now_s: float) -> None:
-        """A worker has passed a boundary, or has ended."""
+        """Record the report of a worker that has passed a boundary, or has ended."""
         if self._began_s is None:
             self._began_s = now_s
         self._latest_s = now_s
@@ -94,12 +94,12 @@ class RoundTotals:
         if loss is not None and completed > self.rounds_told:
             self._losses.setdefault(completed, {})[worker] = float(loss)
 
-    def told(self, place: int, fields: Mapping[str, Any]) -> None:
-        """A syncer's totals."""
-        self._present[place] = Totals.of(fields)
+    def told(self, peer_id: int, fields: Mapping[str, Any]) -> None:
+        """Record the totals that a syncer reports."""
+        self._present[peer_id] = Totals.of(fields)
 
     def complete(self, taking_part: Sequence[int], now_s: float) -> list[dict[str, Any]]:
-        """The rounds that all of these have done now and had not when last asked, as events."""
+        """Return an event for each round that all of `taking_part` have newly completed."""
         if not taking_part:
             return []
         done = min(self._passed.get(worker, -1) for worker in taking_part)
@@ -139,7 +139,7 @@ class RoundTotals:
 
     @property
     def utilization(self) -> float:
-        """Training time over the time that the workers were there."""
+        """Return the share of the workers' time that they spent training."""
         totals = self.totals
         return min(1.0, totals.train_time_s / totals.time_s) if totals.time_s > 0 else 0.0
 
@@ -150,7 +150,7 @@ class RoundTotals:
         return int(max(records.get("retries", {"count": 0})["count"] for records in both))
 
     def summary(self) -> dict[str, Any]:
-        """The keys of a run's summary that come from here; its time is that of the last event."""
+        """Return the totals' entries of a run's summary; its time is that of the last event."""
         totals, workers = self.totals, self._num_workers
         return {
             "samples": totals.samples,

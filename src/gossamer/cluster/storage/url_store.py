@@ -48,14 +48,13 @@ class UrlStore:
         from fsspec.core import url_to_fs  # type: ignore[import-untyped]
 
         # The cache of instances would return the one whose connection has broken.
-        self._system, place = url_to_fs(self._url, skip_instance_cache=True)
-        self._place: str = place.rstrip("/")
+        self._system, location = url_to_fs(self._url, skip_instance_cache=True)
+        self._root: str = location.rstrip("/")
 
     def attempt(self, work: Callable[[], None]) -> None:
-        """Do work that uses this store and can be repeated. After an error it connects again.
+        """Call `work`, which uses this store and is repeatable; reconnect after an error.
 
-        Servers close connections that are idle, so the first error of input or output is no
-        failure yet.
+        Servers close idle connections, so the first I/O error is followed by a second attempt.
         """
         with suppress(OSError, EOFError):
             self._attempt_once(work)
@@ -70,7 +69,7 @@ class UrlStore:
         self._is_broken = False
 
     def describe(self, error: BaseException) -> str:
-        """Return an error as it may be printed."""
+        """Return an error's text without the URL's secrets."""
         return scrubbed(f"{type(error).__name__}: {error}", self._url)
 
     def names(self, folder: str = "") -> list[str]:
@@ -79,22 +78,24 @@ class UrlStore:
         Raises `ConfigError` if the bucket does not exist.
         """
         self._system.invalidate_cache()
-        return self._list(f"{self._place}/{folder}".rstrip("/"))
+        return self._list(f"{self._root}/{folder}".rstrip("/"))
 
-    def _list(self, place: str) -> list[str]:
+    def _list(self, location: str) -> list[str]:
         try:
-            paths = self._system.ls(place or "/", detail=False)
+            paths = self._system.ls(location or "/", detail=False)
         except FileNotFoundError:
-            parent, _, name = place.rpartition("/")
+            parent, _, name = location.rpartition("/")
             if self._protocol in _WITH_BUCKETS:
                 self._check_bucket()
             elif parent and name in self._list(parent):  # FTP says the same if it is forbidden
-                raise OSError(f"{place} exists, but cannot be listed") from None
+                raise OSError(f"{location} exists, but cannot be listed") from None
             return []
-        return [path.rstrip("/").rpartition("/")[2] for path in paths if path.rstrip("/") != place]
+        return [
+            path.rstrip("/").rpartition("/")[2] for path in paths if path.rstrip("/") != location
+        ]
 
     def _check_bucket(self) -> None:
-        bucket = self._place.partition("/")[0]
+        bucket = self._root.partition("/")[0]
         try:
             with suppress(PermissionError):  # it exists, and only the run's path may be listed
                 self._system.ls(bucket, detail=False)
@@ -105,16 +106,16 @@ class UrlStore:
 
     def read(self, name: str) -> bytes:
         """Return the content of a small file."""
-        return bytes(self._system.cat_file(f"{self._place}/{name}"))
+        return bytes(self._system.cat_file(f"{self._root}/{name}"))
 
     def get(self, name: str, path: Path) -> None:
         """Copy a file to this machine."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._system.get_file(f"{self._place}/{name}", str(path))
+        self._system.get_file(f"{self._root}/{name}", str(path))
 
     def put(self, path: Path, name: str) -> None:
         """Copy a file to the URL."""
-        target = f"{self._place}/{name}"
+        target = f"{self._root}/{name}"
         if self._protocol not in _WITH_BUCKETS:
             self._system.makedirs(target.rpartition("/")[0], exist_ok=True)
         self._system.put_file(str(path), target)
@@ -122,7 +123,7 @@ class UrlStore:
     def remove(self, name: str) -> None:
         """Remove a file or a folder, if it is there."""
         with suppress(FileNotFoundError):  # in a bucket a folder ends with its last file
-            self._system.rm(f"{self._place}/{name}", recursive=True)
+            self._system.rm(f"{self._root}/{name}", recursive=True)
 
     def abort_uploads(self) -> None:
         """Abort the multipart uploads below an S3 URL: no listing shows them, but they are billed.
@@ -131,7 +132,7 @@ class UrlStore:
         """
         if self._protocol not in _S3:
             return
-        bucket, _, prefix = f"{self._place}/".partition("/")
+        bucket, _, prefix = f"{self._root}/".partition("/")
         page: dict[str, Any] = {"IsTruncated": True}
         while page.get("IsTruncated"):
             page = self._system.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix)

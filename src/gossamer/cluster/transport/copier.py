@@ -1,9 +1,9 @@
-"""Copies payloads between a process's device and host memory, beside the event loop.
+"""Copies payloads between a process's device and host memory, outside the event loop.
 
-The copy of a large model's vector takes seconds. It is part of the transfer: the message is
-announced first and both ends go on giving signs of life, so that nobody times out meanwhile. The
-sender does not write to a payload until it is delivered, so it may be read late. Methods and tapes
-see nothing of this.
+Copying a large model's vector takes seconds. It is part of the transfer: the message is announced
+first and both ends keep signalling progress, so that nobody times out meanwhile. The sender does
+not write to a payload until it is delivered, so it may be read late. Methods and tapes see nothing
+of this. It has not been run on a real GPU.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thr
 
 
 class Copy:
-    """A payload's copy, which begins when it is first asked for, and is dropped with this object.
+    """A lazy copy of a payload: started on first use, and cancelled when this object is dropped.
 
     Args:
-        begin: has a thread make it.
+        begin: starts the copy in a thread.
     """
 
     def __init__(self, begin: Callable[[], Future[Tensor]]) -> None:
@@ -37,7 +37,7 @@ class Copy:
 
     @property
     def has_begun(self) -> bool:
-        """Return whether it was asked for."""
+        """Return whether the copy was started."""
         return self._made is not None
 
     async def made(self, period_s: float, meanwhile: Callable[[], Awaitable[None]]) -> Tensor:
@@ -52,7 +52,7 @@ class Copy:
 
 
 class Copier:
-    """Makes the copies of one process, in a thread.
+    """Makes the device copies of one process, in a thread.
 
     Args:
         device: of the process's replica.
@@ -70,7 +70,7 @@ class Copier:
         self._failure: Future[None] = Future()
 
     def outgoing(self, message: Outgoing) -> Tensor | Copy:
-        """Return a message's payload in host memory, or what will give it there.
+        """Return a message's payload in host memory, or a `Copy` that will put it there.
 
         A payload that is sent to several peers at once is copied once.
         """
@@ -84,7 +84,7 @@ class Copier:
         return copy
 
     def incoming(self, payload: Tensor) -> Tensor | Copy:
-        """Return a payload that has come on the device, or what will give it there."""
+        """Return a received payload on the device, or a `Copy` that will put it there."""
         work = partial(to_device, payload, self._device)
         if payload.numel() < LONG_PAYLOAD or payload.device == self._device:
             return work()
@@ -108,5 +108,5 @@ class Copier:
         await asyncio.shield(asyncio.wrap_future(self._failure))
 
     def close(self) -> None:
-        """Make no more copies."""
+        """Cancel the pending copies and stop the thread."""
         self._thread.shutdown(wait=False, cancel_futures=True)

@@ -1,10 +1,13 @@
-"""gRPC between workers: the real world's `Transport`.
+"""The cluster runtime's `Transport`: gRPC between workers.
 
 Each message is one stream to the receiver's server (`wire` has the frames). Control messages have a
-connection of their own, so that they never queue behind payload. What is received is bounded: a
-peer whose messages nobody takes is not read from, and gRPC's flow control holds it back.
+connection of their own, so that they never queue behind payload. Received bytes are bounded: a peer
+whose messages nobody takes is not read from, and gRPC's flow control holds it back.
 
 A worker knows its peers by their certificates. Without certificates everything stays on loopback.
+
+`gossamer.runtime.transport` states the rules, and `gossamer.testing.conformance` checks them on the
+simulated network and on gRPC.
 """
 
 from __future__ import annotations
@@ -49,18 +52,19 @@ class GrpcTransport(Transport, Mail):
     """One worker's end of the message service; see `gossamer.runtime.transport` for its rules.
 
     Args:
-        worker: my index.
+        worker: this process's peer id.
         run_id: of the run; messages of another are refused.
         listen: "host:port" to listen on; port 0 takes a free one.
-        credentials: who I am; None only where `listen` and all peers are on loopback.
-        limits: what others may ask of me.
-        rate: bytes per second each way, to play a thin line; None: as fast as it goes.
-        delay_s: one-way delay to play.
+        credentials: this process's certificate; None only if `listen` and all peers are on
+            loopback.
+        limits: bounds on what peers may send.
+        rate: bytes per second each way, to imitate a slow link; None: unlimited.
+        delay_s: one-way delay to imitate.
         num_workers, num_syncers: of the run, see `peer_name`.
         copier: copies payloads from and to a device; None: they are in host memory.
 
-    Raises `ConfigError` where plain text would leave this machine. `start` first; everything is
-    called in the event loop's thread.
+    Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
+    methods in the event loop's thread.
     """
 
     def __init__(
@@ -106,15 +110,15 @@ class GrpcTransport(Transport, Mail):
             self._limits.keepalive, delay_s, self._up, self.counters, self._keep_until_done
         )
         self._server: aio.Server | None = None
-        self._lookout: asyncio.Task[None] | None = None
-        self._silent_since: dict[int, float] = {}  # wanted, and without a connection
-        self._sent_to: set[int] = set()  # by transfers that have ended since the last look
+        self._link_watcher: asyncio.Task[None] | None = None
+        self._silent_since: dict[int, float] = {}  # needed peers without a connection
+        self._sent_to: set[int] = set()  # by transfers that have ended since the last check
         self._closed = False
 
     # ------------------------------------------------------------------------------ start and end
 
     async def start(self) -> str:
-        """Listen; returns the address, "host:port". Raises `ConfigError` where it is not free."""
+        """Start listening and return "host:port". Raises `ConfigError` if that is not free."""
         check(self._server is None, "a transport is started once")
         receiver = Receiver(
             self.worker,
@@ -150,13 +154,13 @@ class GrpcTransport(Transport, Mail):
         )
         await server.start()
         self._server = server
-        self._lookout = asyncio.get_running_loop().create_task(self._look_out())
+        self._link_watcher = asyncio.get_running_loop().create_task(self._watch_links())
         return address
 
     async def close(self, grace_s: float) -> None:
-        """Let what is on its way arrive, for at most `grace_s`; then end everything.
+        """Wait at most `grace_s` for messages in flight, then close all connections.
 
-        Nobody waits for letters.
+        Letters in flight are abandoned at once.
         """
         self._closed = True
         self.letters.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
@@ -168,9 +172,9 @@ class GrpcTransport(Transport, Mail):
         await self.settled()
         self.inbox.close()
         self.mailbox.close()
-        if self._lookout is not None:
-            self._lookout.cancel()
-            await asyncio.wait([self._lookout])
+        if self._link_watcher is not None:
+            self._link_watcher.cancel()
+            await asyncio.wait([self._link_watcher])
         if self._background:
             await asyncio.wait(list(self._background), timeout=_SERVER_STOP_S)
         for task in list(self._background):
@@ -180,11 +184,11 @@ class GrpcTransport(Transport, Mail):
         if self._server is not None:
             await self._server.stop(_SERVER_STOP_S)
 
-    async def _look_out(self) -> None:
-        """Fail what is awaited from workers that there is no connection to.
+    async def _watch_links(self) -> None:
+        """Fail the waits for messages from workers to which there is no connection.
 
-        The other end of a broken link hears no failure of a message that never began to come. But
-        its own connection to the sender breaks as well, and does not come back.
+        The receiving end of a broken link sees no failure of a message that never began to arrive.
+        But its own connection to the sender breaks as well, and does not come back.
         """
         loop, keepalive_s = asyncio.get_running_loop(), self._limits.keepalive
         while True:
@@ -202,17 +206,17 @@ class GrpcTransport(Transport, Mail):
 
     @property
     def unreached(self) -> tuple[int, ...]:
-        """Workers that something was to be exchanged with, and that no connection leads to."""
+        """Return the workers that a message is due to or from, but that cannot be connected to."""
         until = asyncio.get_running_loop().time() - self._limits.keepalive / 4
         return tuple(worker for worker, since in self._silent_since.items() if since <= until)
 
     async def settled(self) -> None:
-        """Wait until all that was sent has arrived or has failed."""
+        """Wait until every message sent so far has arrived or failed."""
         for sending in list(self._sendings):
             await sending.settled()
 
     def set_peer(self, worker: int, address: str) -> None:
-        """Take a worker's address, HOST:PORT. Raises `ConfigError` for plain text to elsewhere."""
+        """Set a worker's HOST:PORT. Raises `ConfigError` for plain text to another host."""
         protected_address(address, self._credentials)
         peer = self._peer(worker)
         peer.process_id = NO_PROCESS_ID
@@ -221,7 +225,7 @@ class GrpcTransport(Transport, Mail):
             self._spawn(peer.close())
 
     def revoke(self, editions: Mapping[str, int]) -> None:
-        """Exchange nothing more with certificates before these editions; see `revocations`."""
+        """Refuse certificates older than these editions; see `cluster.net.revocations`."""
         self._editions |= newer_editions(editions, self._editions)
         for worker, peer in self._peers.items():
             edition = self._editions.get(self._name_of(worker), 0)
@@ -271,7 +275,7 @@ class GrpcTransport(Transport, Mail):
         return self.inbox.averaging(average)
 
     def weight(self, message: Outgoing) -> int:
-        """Return the bytes of a message: nothing stands for anything larger."""
+        """Return the size of a message in bytes; unlike simulated ones, it is never scaled."""
         return message.num_bytes
 
     def begin_round(self, round_index: int) -> None:
@@ -286,7 +290,7 @@ class GrpcTransport(Transport, Mail):
             sending.abandon(gone)
 
     def peer_back(self, worker: int) -> None:
-        """See `Transport.peer_back`; `set_peer` as well where it is elsewhere."""
+        """See `Transport.peer_back`; also call `set_peer` if its address has changed."""
         self.inbox.peer_back(worker)
         self.mailbox.peer_back(worker)
         self._peer(worker).process_id = NO_PROCESS_ID
@@ -318,11 +322,11 @@ class GrpcTransport(Transport, Mail):
         self.mailbox.notify()
 
     def begin_letters(self) -> None:
-        """Forget letters of this process's part before: it takes part anew."""
+        """Drop all letters, received or in flight, because this process joins the run again."""
         self.mailbox.begin()
         self.letters.abandon(LinkFailed(f"worker {self.worker} has begun anew"))
 
-    # ---------------------------------------------------------------------------------- its tasks
+    # -------------------------------------------------------------------------------------- helpers
 
     def _start_letter(self, header: Header, payload: Tensor | Copy) -> Sending:
         return Sending(header, payload, self._peer(header.receiver), self._sender)

@@ -1,8 +1,8 @@
-"""The mailbox of a process between machines: messages come in pieces, are admitted and bounded.
+"""The mailbox of a cluster process: messages arrive in chunks, and their memory is bounded.
 
-From its header on a message has an entry here, an `IncomingMessage`. The transport fills it and
-says how that ended. Entries of taken messages stay until the next round, so that a message that is
-sent again is known.
+Once its header has arrived, a message has an entry here, an `IncomingMessage`. The transport fills
+it and reports the outcome. Entries of taken messages stay until the next round, so that a message
+that is sent again is recognised.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ _CONTROL_UNTAKEN = 16 << 20
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class IncomingMessage(Incoming):
-    """A message that comes in pieces.
+    """A message that arrives in chunks.
 
-    While it has no memory (`raw`), its bytes are left on the way.
+    Until it has memory (`raw`), its bytes are not read from the stream.
     """
 
     header: Header
     raw: Tensor | None = None  # the payload's memory
-    received: int = 0  # bytes of it that are there
-    checksum: int = 0  # of these
+    received: int = 0  # bytes of the payload so far
+    checksum: int = 0  # of the received bytes
     stop: Callable[[], None] | None = None  # ends the stream that fills it
-    admitted: asyncio.Future[None] | None = None  # somebody waits for room
-    expiry: asyncio.TimerHandle | None = None  # the stream broke; when to give it up
+    admitted: asyncio.Future[None] | None = None  # set while its stream waits for room
+    expiry: asyncio.TimerHandle | None = None  # fails it unless its broken stream is reopened
 
     @property
     def is_held(self) -> bool:
-        """Return whether its bytes are left on the way until there is room."""
+        """Return whether the message is waiting for room."""
         return self.is_coming and self.raw is None
 
     @property
@@ -48,7 +48,7 @@ class IncomingMessage(Incoming):
         return self.received
 
     def allocate(self) -> None:
-        """Give it memory. Raises `Refused` where there is none."""
+        """Allocate the payload's memory. Raises `Refused` if there is not enough."""
         header = self.header
         try:
             self.raw = returned_memory(header.num_bytes)
@@ -59,7 +59,7 @@ class IncomingMessage(Incoming):
 
 
 class Inbox(Mailbox[IncomingMessage]):
-    """The messages of others to one process."""
+    """The messages that peers have sent to one process."""
 
     def __init__(self, worker: int, limits: Limits) -> None:
         super().__init__(worker)
@@ -70,10 +70,10 @@ class Inbox(Mailbox[IncomingMessage]):
         self._closing = False
 
     def offer(self, header: Header) -> IncomingMessage:
-        """A message wants to come. Raises `Refused`; the entry's state says what is to be done.
+        """Return the entry for an announced message. Raises `Refused`.
 
-        "held" or "flying": its payload is to be sent from `received` on. Other states: it has come
-        already, and this is the sender's second attempt.
+        If the entry's state is "held" or "flying", the payload is to be sent from `received` on. In
+        other states it has arrived already, and this is the sender's second attempt.
         """
         key = (header.sender, header.tag)
         if self._closing:
@@ -84,14 +84,14 @@ class Inbox(Mailbox[IncomingMessage]):
             )
         entry = self._incoming.get(key)
         if entry is not None and entry.header.message_id == header.message_id:
-            return self._again(entry, header)
+            return self._retried(entry, header)
         if self.refusal(*key) is not None:
             raise Refused(Reason.LATE, f"worker {self._worker} no longer waits for this message")
         if self._withdrawn.get(key) == header.message_id:
             raise Refused(Reason.WITHDRAWN, f"worker {header.sender} gave the transfer up")
         if entry is not None and entry.header.sender_process_id == header.sender_process_id:
             raise Refused(Reason.REPLAY, f"another message has this tag: {header.tag}")
-        if entry is not None:  # of the sender's life before this one
+        if entry is not None:  # from the sender's previous process
             self._drop(entry, Refused(Reason.LIFE, f"worker {header.sender} started again"))
         if self._counts.get(header.sender, 0) >= self._limits.messages_max:
             raise Refused(Reason.CROWDED, f"too many messages in a round from {header.sender}")
@@ -100,30 +100,30 @@ class Inbox(Mailbox[IncomingMessage]):
         self._counts[header.sender] = self._counts.get(header.sender, 0) + 1
         return entry
 
-    def _again(self, entry: IncomingMessage, header: Header) -> IncomingMessage:
+    def _retried(self, entry: IncomingMessage, header: Header) -> IncomingMessage:
         if not header.retry:
             raise Refused(Reason.REPLAY, f"this message was sent before: {header.tag}")
         if entry.error is not None:
             raise refusal_of(entry)
         if entry.is_coming:
-            self._unwatch(entry)
+            self._cancel_expiry(entry)
             if (stop := entry.stop) is not None:  # its old stream is not known to be dead yet
                 entry.stop = None
                 stop()
         return entry
 
     async def admit(self, entry: IncomingMessage, patience_s: float) -> bool:
-        """Wait for room for a held entry, at most `patience_s`; whether there is."""
+        """Wait at most `patience_s` for room for a held entry; return whether it has room."""
         if not entry.is_held:
             return True
         if self._has_room(entry):
             self._allocate(entry)
             return True
-        mine = entry.admitted = asyncio.get_running_loop().create_future()
+        admitted = entry.admitted = asyncio.get_running_loop().create_future()
         try:
-            await asyncio.wait([mine], timeout=patience_s)
+            await asyncio.wait([admitted], timeout=patience_s)
         finally:
-            if entry.admitted is mine:  # else the sender has opened another stream for it
+            if entry.admitted is admitted:  # else the sender has opened another stream for it
                 entry.admitted = None
         return not entry.is_held
 
@@ -139,30 +139,30 @@ class Inbox(Mailbox[IncomingMessage]):
         except Refused as refused:
             self.fail(entry, refused)
             raise
-        whose = (entry.key[0], entry.header.goes_first)
-        self._untaken[whose] = self._untaken.get(whose, 0) + entry.header.num_bytes
+        account = (entry.key[0], entry.header.goes_first)
+        self._untaken[account] = self._untaken.get(account, 0) + entry.header.num_bytes
         if entry.admitted is not None and not entry.admitted.done():
             entry.admitted.set_result(None)
 
-    def _let_in(self) -> None:
-        """Admit what has room now."""
+    def _admit_waiting(self) -> None:
+        """Admit the held entries that have room now."""
         for entry in list(self._incoming.values()):
             if entry.is_held and entry.admitted is not None and self._has_room(entry):
                 self._allocate(entry)
 
     def complete(self, entry: IncomingMessage) -> None:
-        """The payload is there. Raises `Refused` where nobody wants it any more."""
+        """Deliver a message whose payload is complete. Raises `Refused` if it is not wanted."""
         if not entry.is_coming:
             raise refusal_of(entry)
         entry.stop = None
         self.arrive(entry)
 
     def fail(self, entry: IncomingMessage, error: CommError) -> None:
-        """The message will not come, or must not be taken: tell the receiver, end the stream."""
+        """Fail a message that will not arrive or must not be taken, and end its stream."""
         if not (entry.is_coming or entry.state == "arrived"):
             return
         super().fail(entry, error)
-        self._unwatch(entry)
+        self._cancel_expiry(entry)
         if entry.admitted is not None and not entry.admitted.done():
             entry.admitted.set_result(None)
         if (stop := entry.stop) is not None:
@@ -170,7 +170,7 @@ class Inbox(Mailbox[IncomingMessage]):
             stop()
 
     def broken(self, entry: IncomingMessage, patience_s: float) -> None:
-        """The stream broke; the sender may try again within `patience_s`."""
+        """Note that a message's stream broke; the sender may retry within `patience_s`."""
         entry.stop = None
         if entry.is_coming:
             loop = asyncio.get_running_loop()
@@ -179,7 +179,7 @@ class Inbox(Mailbox[IncomingMessage]):
             entry.expiry = loop.call_later(patience_s, self.fail, entry, error)
 
     def withdraw(self, header: Header) -> bool:
-        """The sender gives a message up; what was not yet taken never will be.
+        """Withdraw a message for its sender: unless it was taken already, it never will be.
 
         Returns whether it was taken before.
         """
@@ -200,18 +200,18 @@ class Inbox(Mailbox[IncomingMessage]):
             waiter.set_exception(error)
         return False
 
-    def _unwatch(self, entry: IncomingMessage) -> None:
+    def _cancel_expiry(self, entry: IncomingMessage) -> None:
         if entry.expiry is not None:
             entry.expiry.cancel()
             entry.expiry = None
 
     def _release(self, entry: IncomingMessage) -> None:
-        """Forget the payload, and let others use its room."""
+        """Drop an entry's payload, and let other messages use its room."""
         held = entry.payload is not None
         entry.payload = entry.raw = None
         if held:
             self._untaken[entry.key[0], entry.header.goes_first] -= entry.header.num_bytes
-            self._let_in()
+            self._admit_waiting()
 
     def _drop(self, entry: IncomingMessage, error: CommError) -> None:
         """Forget an entry altogether."""
@@ -219,12 +219,12 @@ class Inbox(Mailbox[IncomingMessage]):
         super()._drop(entry, error)
 
     def _forget_taken(self, entry: IncomingMessage) -> None:
-        """Keep it, without its payload, until the next round."""
+        """Keep a taken entry, without its payload, until the next round."""
 
     def _is_awaited(self, key: Key) -> None:
-        """Admit it before others."""
+        """Admit an awaited message even if its sender's room is used up."""
         check(not self._closing, "a transport that is closed receives nothing")
-        self._let_in()
+        self._admit_waiting()
 
     def _late(self) -> CommError:
         return Refused(Reason.LATE, f"worker {self._worker} has begun round {self._round_index}")
@@ -233,11 +233,11 @@ class Inbox(Mailbox[IncomingMessage]):
 
     @property
     def awaited(self) -> list[int]:
-        """Workers of whom a message is awaited that has not begun to come."""
+        """Return the workers from which a message is awaited that has not begun to arrive."""
         return sorted({key[0] for key in self._waiting if not self._is_coming(key)})
 
     def cut_off(self, src: int, since: float) -> None:
-        """Fail those that have waited for this worker since nothing gets through from it."""
+        """Fail the waits for an unreachable worker that began at or before `since`."""
         lost = LinkFailed(f"the link to worker {src} lets nothing through")
         for key in [k for k in self._waiting if k[0] == src and not self._is_coming(k)]:
             if self._waits_since[key] <= since:
@@ -250,7 +250,7 @@ class Inbox(Mailbox[IncomingMessage]):
         }
 
     def close(self) -> None:
-        """Refuse everything from now on, and fail what waits."""
+        """Refuse all further messages, and fail all waits."""
         self._closing = True
         error = Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         for entry in list(self._incoming.values()):
@@ -261,17 +261,17 @@ class Inbox(Mailbox[IncomingMessage]):
         self._waiting.clear()
 
     def knows_of(self, src: int, tag: Tag) -> bool:
-        """Return whether some of a message has come that is still to be taken."""
+        """Return whether part of a message has arrived and is still to be taken."""
         entry = self._incoming.get((src, tag))
         return entry is not None and (entry.received > 0 or entry.state == "arrived")
 
     def untaken_bytes(self, worker: int) -> int:
-        """Bytes of the worker's messages that lie here."""
+        """Return the bytes of a worker's messages that are stored and not yet taken."""
         return self._untaken.get((worker, False), 0) + self._untaken.get((worker, True), 0)
 
 
 def refusal_of(entry: IncomingMessage) -> Refused:
-    """Return why an entry is not wanted, for its sender."""
+    """Return the refusal to send back for a failed entry."""
     error = entry.error
     if isinstance(error, Refused):
         return error

@@ -1,8 +1,8 @@
-"""Letters over gRPC: the mailbox of one process, and what it has on its way to others.
+"""Letters over gRPC: those that a process has received, and those that it is sending.
 
-See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a
-note; checks, chunks and checksum are the same. A stream that breaks takes what had come of its
-letter with it, and the sender begins anew for as long as it would try a message.
+See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a note;
+checks, chunks and checksum are the same. If a stream breaks, the received part of its letter is
+dropped, and the sender starts over for as long as it would retry a message.
 """
 
 from __future__ import annotations
@@ -28,39 +28,39 @@ _UNCONFIRMED_MAX = 4  # of one kind and part; one alone would cost each letter a
 
 
 class LetterInbox(Letterbox):
-    """The letters of others to one process; fills entries as `Inbox` does."""
+    """The letters that peers have sent to one process; fills entries as `Inbox` does."""
 
     def __init__(self, worker: int, limits: Limits) -> None:
         super().__init__()
         self._worker = worker
         self._limits = limits
         self._coming: dict[bytes, IncomingMessage] = {}  # by the letter's id
-        self._lives: dict[int, tuple[bytes, bytes]] = {}  # of each sender: its present and last one
+        self._process_ids: dict[int, tuple[bytes, bytes]] = {}  # by sender: current, previous
         self._lost: set[int] = set()  # membership tests only
-        self.arrived_at_s = time.monotonic()  # the newest one, or the beginning
+        self.arrived_at_s = time.monotonic()  # of the newest letter; at first the start
         self._closing = False
 
     # -------------------------------------------------------------------------- for the transport
 
     def offer(self, header: Header) -> IncomingMessage:
-        """A letter wants to come. Raises `Refused`; one that has come already is "taken"."""
+        """Return the entry for an announced letter, "taken" if a duplicate. Raises `Refused`."""
         sender, tag = header.sender, header.tag
         if self._closing:
             raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         if sender in self._lost:
             raise Refused(Reason.GONE, f"worker {self._worker} takes worker {sender} for gone")
-        self._check_life(header)
+        self._check_process_id(header)
         entry = IncomingMessage((sender, tag), header=header)
         key = _key(entry)
-        had = self.newest_step(key)
-        if tag.step == had:
+        newest_step = self.newest_step(key)
+        if tag.step == newest_step:
             entry.state = "taken"
             return entry
-        if tag.step < had:
+        if tag.step < newest_step:
             raise self._late()
         if (other := self._coming.get(header.message_id)) is not None:
             self.fail(other, Refused(Reason.WITHDRAWN, f"worker {sender} sends it anew"))
-        if had < 0 and self.count_keys(sender) >= _KEYS_MAX:
+        if newest_step < 0 and self.count_keys(sender) >= _KEYS_MAX:
             raise Refused(Reason.CROWDED, f"too many kinds of letters from worker {sender}")
         untaken = self.untaken_bytes(sender)
         if untaken and untaken + header.num_bytes > self._limits.untaken_bytes:
@@ -71,17 +71,17 @@ class LetterInbox(Letterbox):
     def _late(self) -> Refused:
         return Refused(Reason.LATE, f"worker {self._worker} has a newer letter")
 
-    def _check_life(self, header: Header) -> None:
-        """Let a new process count from the beginning. Raises `Refused` for letters of the old."""
-        present, former = self._lives.get(header.sender, (b"", b""))
+    def _check_process_id(self, header: Header) -> None:
+        """Restart the step count for a sender's new process. Raises `Refused` for its old one."""
+        present, former = self._process_ids.get(header.sender, (b"", b""))
         if header.sender_process_id not in (present, former):
-            self._lives[header.sender] = header.sender_process_id, present
+            self._process_ids[header.sender] = header.sender_process_id, present
             self.count_anew(header.sender)
         elif header.sender_process_id == former:
             raise Refused(Reason.LIFE, f"worker {header.sender} has started again")
 
     def untaken_bytes(self, sender: int) -> int:
-        """Bytes of a sender's letters that lie here, or are about to."""
+        """Return the bytes of a sender's letters that are stored or arriving."""
         arrived = sum(
             letter.payload.nbytes for key, letter in self._letters.items() if key[0] == sender
         )
@@ -90,7 +90,7 @@ class LetterInbox(Letterbox):
         )
 
     async def admit(self, entry: IncomingMessage, patience_s: float) -> bool:
-        """Make room for it."""
+        """Allocate a letter's memory; letters never wait for room."""
         if entry.is_held:
             try:
                 entry.allocate()
@@ -100,7 +100,7 @@ class LetterInbox(Letterbox):
         return True
 
     def complete(self, entry: IncomingMessage) -> None:
-        """Take a letter that has arrived. Raises `Refused` where it is not wanted any more."""
+        """Store a letter whose payload is complete. Raises `Refused` if it is not wanted."""
         if not entry.is_coming:
             raise refusal_of(entry)
         payload = entry.payload
@@ -119,7 +119,7 @@ class LetterInbox(Letterbox):
         self.arrived_at_s = time.monotonic()
 
     def fail(self, entry: IncomingMessage, error: CommError) -> None:
-        """Note that a letter will not come."""
+        """Fail a letter that will not arrive, and end its stream."""
         if not entry.is_coming:
             return
         self._forget(entry)
@@ -130,12 +130,12 @@ class LetterInbox(Letterbox):
             stop()
 
     def broken(self, entry: IncomingMessage, patience_s: float) -> None:
-        """Note that a letter's stream broke: it will not come."""
+        """Fail a letter whose stream broke."""
         entry.stop = None
         self.fail(entry, LinkFailed(f"the connection from worker {entry.key[0]} broke"))
 
     def withdraw(self, header: Header) -> bool:
-        """Letters end with their streams, and are not withdrawn."""
+        """Return False: letters end with their streams, and are not withdrawn."""
         return False
 
     def _forget(self, entry: IncomingMessage) -> None:
@@ -144,26 +144,26 @@ class LetterInbox(Letterbox):
             del self._coming[entry.header.message_id]
 
     def peer_lost(self, worker: int) -> None:
-        """A process is gone; what had come of it stays."""
+        """Refuse further letters from a lost peer; those that have arrived stay."""
         self._lost.add(worker)
         for entry in [e for e in self._coming.values() if e.key[0] == worker]:
             self.fail(entry, PeerLost(f"worker {worker} is gone"))
         self.notify()
 
     def peer_back(self, worker: int) -> None:
-        """Note that a peer is back, perhaps in the same process; it counts from the beginning."""
+        """Accept letters from a peer again, perhaps from the same process; its steps restart."""
         self._lost.discard(worker)
         self.count_anew(worker)
         self.notify()
 
     def begin(self) -> None:
-        """Forget what has come: this process takes part anew, and that was for its part before."""
+        """Drop all received letters, because this process joins the run again."""
         for entry in list(self._coming.values()):
             self.fail(entry, Refused(Reason.LATE, f"worker {self._worker} has begun anew"))
         self.clear()
 
     def close(self) -> None:
-        """Refuse everything from now on."""
+        """Refuse all further letters."""
         self._closing = True
         closing = Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         for entry in list(self._coming.values()):
@@ -171,11 +171,11 @@ class LetterInbox(Letterbox):
 
 
 class LetterOutbox:
-    """The letters of one process on their way to others.
+    """The letters that one process is sending.
 
-    Small ones (control) that have begun to leave are not taken back: they cost the line nothing,
-    and where they are posted faster than one can leave, none would ever arrive. The newest waits
-    until the one before it has left.
+    Small (control) letters that have begun to leave are not taken back: they cost the link nothing,
+    and if they are sent faster than one can leave, none would ever arrive. The newest waits until
+    the one before it has left.
 
     The newest also waits while the receiver has not confirmed several before it. Otherwise a busy
     receiver would get a queue of outdated letters, and everything else would wait behind them.
@@ -190,7 +190,7 @@ class LetterOutbox:
         self._waiting: dict[Key, tuple[Header, Tensor | Copy]] = {}  # by receiver, kind, part
 
     def post(self, header: Header, payload: Tensor | Copy) -> None:
-        """Send a letter, in place of an older one that has not left."""
+        """Send a letter, replacing an older one that has not left yet."""
         address = _address(header)
         self._waiting[address] = header, payload
         if not header.goes_first:
@@ -203,7 +203,7 @@ class LetterOutbox:
         return [s for s in self._sendings if _address(s.header) == address and not s.is_done]
 
     def _send_waiting(self, address: Key) -> None:
-        """Begin the letter that waits, unless those before it still hold it back."""
+        """Start the waiting letter for an address, unless earlier ones still hold it back."""
         before = self._unconfirmed(address)
         is_free = len(before) < _UNCONFIRMED_MAX and all(s.is_written for s in before)
         if is_free and address in self._waiting:
@@ -217,7 +217,7 @@ class LetterOutbox:
         self._send_waiting(_address(sending.header))
 
     def abandon(self, error: CommError, dst: int | None = None) -> None:
-        """Give up what is on its way or waits to go, to one process or to all."""
+        """Abandon the letters that are in flight or waiting, to one process or to all."""
         for address in [a for a in self._waiting if dst in (None, a[0])]:
             del self._waiting[address]
         for sending in list(self._sendings):

@@ -1,4 +1,4 @@
-"""Limits on the requests of one worker to another: sizes, counts and patience."""
+"""Limits on what one worker may send to another: sizes, counts and timeouts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _UNTAKEN_PAYLOADS = 4
 
 @dataclass(frozen=True)
 class Limits:
-    """Bounds that every message and connection keeps, so that memory is bounded as well.
+    """Bounds on messages and connections, which also bound a process's memory.
 
     Args:
         payload_max: bytes of the largest payload that is accepted.
@@ -22,7 +22,7 @@ class Limits:
         streams_max: simultaneous messages from one peer.
         connections_max: simultaneous connections to this worker.
         header_timeout: seconds in which a new connection or message must send its header.
-        keepalive: seconds after which a transfer without progress has failed, unless the line is
+        keepalive: seconds after which a transfer without progress has failed, unless the link is
             only slow (`Route.is_slow`).
     """
 
@@ -36,7 +36,7 @@ class Limits:
 
     @property
     def untaken_bytes(self) -> float:
-        """`untaken_max`, or what it is when left out."""
+        """Return `untaken_max`, or its default."""
         if self.untaken_max is not None:
             return self.untaken_max
         return max(_UNTAKEN_PAYLOADS * self.payload_max, _UNTAKEN_LEAST)

@@ -1,4 +1,4 @@
-"""Waiting with a purpose: a line of limited rate, turns on it, a watch over stalled transfers."""
+"""Timing of transfers: a rate limiter, a rate meter, turns to write, and a stall watchdog."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import math
 from collections.abc import Awaitable, Callable
 
 _CONTINUES_S = 0.1
-"""A sender that comes back within this time was busy or woken late: the line did not rest."""
+"""A sender that returns within this time was busy or woken late: the link was not idle."""
 
 _READ_LATE_S = 0.05
-"""What is read so much later than it came in does not hold up what follows it."""
+"""Bytes that are read up to this long after they arrived do not delay those behind them."""
 
 
 class Line:
-    """One direction of a line that passes `rate` bytes per second, shared by all who use it.
+    """A rate limiter for one direction of a link, shared by all its transfers.
 
-    Time is passed in, so that the arithmetic is exact and can be tested without waiting. Users are
-    served in the order in which they ask, piece by piece, so that those who send at once share the
-    line evenly.
+    Time is passed in, so that the arithmetic is exact and can be tested without waiting. Transfers
+    are served in the order in which they ask, piece by piece, so that concurrent ones share the
+    link evenly.
 
     Args:
         rate: bytes per second; None: unlimited.
@@ -32,7 +32,7 @@ class Line:
     def send(self, num_bytes: int, now: float) -> float:
         """Return when the last of `num_bytes` that are ready now will have left.
 
-        A line that has rested gives no credit; one whose user was merely woken late goes on where
+        An idle link earns no credit. If the sender was merely woken late, the link continues where
         it was, which keeps the long-term rate exact.
         """
         if self.rate is None:
@@ -46,7 +46,7 @@ class Line:
     def receive(self, num_bytes: int, now: float) -> float:
         """Return when `num_bytes` that are all here now may count as received.
 
-        They came in while they were being sent, so a line that was free meanwhile adds nothing.
+        They arrived while they were being sent, so a link that was free meanwhile adds no delay.
         """
         if self.rate is None:
             return now
@@ -54,7 +54,7 @@ class Line:
         return max(self._free_at, now)
 
     def charge(self, num_bytes: int, now: float) -> None:
-        """Let `num_bytes` pass at once, before all others, who wait the longer for it."""
+        """Let `num_bytes` pass at once, and delay all other transfers by their duration."""
         if self.rate is not None:
             self._free_at = max(self._free_at, now) + num_bytes / self.rate
 
@@ -64,7 +64,7 @@ class Line:
 
 
 class Meter:
-    """The bytes that have recently moved, and the time of the last. Time is passed in."""
+    """Measures the recent rate of a link, and when bytes last moved. Time is passed in."""
 
     def __init__(self) -> None:
         self.moved_at = float("-inf")
@@ -84,8 +84,8 @@ class Meter:
 class Turn:
     """One message's turn to write to a peer.
 
-    Messages that were written at once would share the line and all be complete at its end; one
-    after the other, the first is complete early and can be worked on.
+    Messages that were written concurrently would share the link and all complete at the end.
+    Written one after the other, the first completes early and can be processed.
     """
 
     def __init__(self, lock: asyncio.Lock) -> None:
@@ -93,12 +93,12 @@ class Turn:
         self._state = "wanted"
 
     async def take(self, period_s: float, meanwhile: Callable[[], Awaitable[None]]) -> None:
-        """Wait for it, and call `meanwhile` after each period."""
+        """Wait for the turn, and call `meanwhile` after each period."""
         acquiring = asyncio.ensure_future(self._lock.acquire())
         try:
             while not (await asyncio.wait([acquiring], timeout=period_s))[0]:
                 await meanwhile()
-        except BaseException:  # a cancellation above all: a lock held by nobody would stop the line
+        except BaseException:  # mostly a cancellation: a leaked lock would block the link
             if acquiring.done():
                 self._lock.release()
             acquiring.cancel()
@@ -109,21 +109,21 @@ class Turn:
             self._state = "held"
 
     def end(self) -> None:
-        """Begin the next one; called again, do nothing."""
+        """Pass the turn to the next message; further calls do nothing."""
         if self._state == "held":
             self._lock.release()
         self._state = "ended"
 
 
 class Watchdog:
-    """Calls `on_stall` where `feed` is not called for `period_s`.
+    """Calls `on_stall` if `feed` is not called for `period_s`.
 
     A process that was frozen itself (stopped, or starved of its core) has seen nothing of its
     peers' progress: it gives them one more period.
 
     Args:
-        is_excused: gets the time of the last `feed` when a period is over, and again and again
-            for as long as it says that this is no stall.
+        is_excused: called with the time of the last `feed` when a period is over, and then
+            repeatedly for as long as it returns True, which means that this is no stall.
     """
 
     def __init__(
@@ -142,11 +142,11 @@ class Watchdog:
         self._timer = self._loop.call_at(self._due, self._check)
 
     def feed(self) -> None:
-        """Something moved."""
+        """Record progress."""
         self.fed_at = self._loop.time()
 
     def stop(self) -> None:
-        """Watch no longer."""
+        """Stop the watchdog."""
         self._timer.cancel()
 
     def _check(self) -> None:

@@ -1,4 +1,4 @@
-"""The server's side of one message: check, wait for room, fill, decide."""
+"""The receiving end of a stream: check the header, wait for room, read chunks, and reply."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ from gossamer.cluster.transport.wire import (
 )
 
 _log = logging.getLogger(__name__)
-_PROGRESS_S = 0.2  # how often a sender hears of progress; also each time that it has doubled
-_WARNINGS_MAX = 1000  # different ones in a process's life
+_PROGRESS_S = 0.2  # between progress replies; one is also sent when the bytes have doubled
+_WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
 
 Context = aio.ServicerContext[bytes, bytes]
@@ -83,11 +83,11 @@ class _Stream:
 
 @dataclass(eq=False)
 class Receiver:
-    """Serves the messages that others send to one worker.
+    """Serves the streams that peers open to one worker.
 
     Args:
-        name_of: gives the name in a worker's certificate.
-        route_to: gives the way to a worker.
+        name_of: returns the certificate name for a peer id.
+        route_to: returns the connections to a peer.
         copier: puts payloads on the worker's device; None: they stay in host memory.
     """
 
@@ -112,7 +112,7 @@ class Receiver:
     # ------------------------------------------------------------------------------------- streams
 
     async def message(self, _: Any, context: Context) -> None:
-        """The handler of one message's stream."""
+        """Handle the stream of one message or letter."""
         stream = _Stream()
         entry: IncomingMessage | None = None
         sender, box = -1, self.inbox
@@ -148,11 +148,11 @@ class Receiver:
                 self._streams[sender] -= 1
 
     async def withdraw(self, request: bytes, context: Context) -> bytes:
-        """The handler of a withdrawal."""
+        """Handle a withdrawal, and answer whether the message was taken before."""
         try:
-            header = self._checked(request, context)
+            header = self._checked_header(request, context)
         except Refused as refused:
-            self._note(refused, context)
+            self._count_refusal(refused, context)
             return WITHDRAWN
         self.counters.bytes_received += len(request)
         return TAKEN if self._box_of(header).withdraw(header) else WITHDRAWN
@@ -164,7 +164,7 @@ class Receiver:
         loop, patience_s = asyncio.get_running_loop(), self.limits.header_timeout
         try:
             async with asyncio.timeout(None) as timeout:
-                dog = Watchdog(
+                watchdog = Watchdog(
                     patience_s,
                     lambda: timeout.reschedule(loop.time()),
                     lambda _: loop.time() - connection.moved_at < patience_s,
@@ -172,7 +172,7 @@ class Receiver:
                 try:
                     frame = await context.read()
                 finally:
-                    dog.stop()
+                    watchdog.stop()
         except TimeoutError:
             raise Refused(Reason.SLOW, "no header in time") from None
         if not isinstance(frame, bytes):
@@ -180,10 +180,10 @@ class Receiver:
                 raise Refused(Reason.WITHDRAWN, "its sender gave it up before it was sent")
             raise Refused(Reason.TRUNCATED, "the stream ended before its header")
         self.counters.bytes_received += len(frame)
-        return self._checked(frame, context)
+        return self._checked_header(frame, context)
 
-    def _checked(self, frame: bytes, context: Context) -> Header:
-        """A header that may be served. Raises `Refused`."""
+    def _checked_header(self, frame: bytes, context: Context) -> Header:
+        """Return the header in a frame, if this worker accepts it. Raises `Refused`."""
         header = parse_header(frame)
         if header.run_id != self.run_id:
             raise Refused(
@@ -213,8 +213,8 @@ class Receiver:
     async def _take(
         self, box: Box, entry: IncomingMessage, context: Context, stream: _Stream
     ) -> None:
-        """Receive the rest of a payload and hand it over."""
-        patience_s = 0.0  # who must wait hears of it at once: others can be sent meanwhile
+        """Receive the rest of a payload and deliver it to its box."""
+        patience_s = 0.0  # a sender that must wait learns it at once, and can send other messages
         while not await box.admit(entry, patience_s):
             await stream.open(self._reply(context, Reply("progress", entry.received)))
             patience_s = self.limits.keepalive / 4
@@ -224,24 +224,26 @@ class Receiver:
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         route = self.route_to(entry.header.sender)
         route.answers()  # connects, so that the answer is known if this transfer stalls
-        dog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
+        watchdog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
         try:
-            await self._fill(entry, context, dog)
+            await self._fill(entry, context, watchdog)
             while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
-                dog.feed()
+                watchdog.feed()
         finally:
-            dog.stop()
+            watchdog.stop()
         if not isinstance(trailer, bytes):
             raise Refused(Reason.TRUNCATED, "the stream ended before its checksum")
         self.counters.bytes_received += len(trailer)
         check_trailer(trailer, entry.checksum)
         await asyncio.sleep(self.delay_s)
         if self.copier is not None and entry.payload is not None:
-            await self._place(entry, self.copier.incoming(entry.payload), context)
+            await self._move_to_device(entry, self.copier.incoming(entry.payload), context)
         box.complete(entry)
         self.counters.taken_in += 1
 
-    async def _place(self, entry: IncomingMessage, copy: Tensor | Copy, context: Context) -> None:
+    async def _move_to_device(
+        self, entry: IncomingMessage, copy: Tensor | Copy, context: Context
+    ) -> None:
         """Replace a payload by its copy on the device; its sender waits for the verdict."""
         if isinstance(copy, Copy):
             sign = Reply("progress", entry.received)
@@ -249,13 +251,13 @@ class Receiver:
         if entry.is_coming:
             entry.payload = copy
 
-    async def _fill(self, entry: IncomingMessage, context: Context, dog: Watchdog) -> None:
-        """Chunks into the payload's memory."""
+    async def _fill(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
+        """Read chunks into the payload's memory, and report progress to the sender."""
         raw = entry.raw
         assert raw is not None
         memory = raw.numpy()
         loop = asyncio.get_running_loop()
-        told_at, told_bytes = float("-inf"), 0
+        reported_at, reported_bytes = float("-inf"), 0
         meters = [self._connections.setdefault(context.peer(), Meter())]
         if not entry.header.goes_first:
             meters.append(self.route_to(entry.header.sender).received)
@@ -267,17 +269,17 @@ class Receiver:
                 )
             if chunk != WAITS:
                 await self._put(entry, raw, memory, chunk)
-            dog.feed()
+            watchdog.feed()
             for meter in meters:
                 meter.add(len(chunk), loop.time())
-            if loop.time() - told_at >= _PROGRESS_S or entry.received > 2 * told_bytes:
-                told_at, told_bytes = loop.time(), entry.received
+            if loop.time() - reported_at >= _PROGRESS_S or entry.received > 2 * reported_bytes:
+                reported_at, reported_bytes = loop.time(), entry.received
                 await self._reply(context, Reply("progress", entry.received))
 
     async def _put(
         self, entry: IncomingMessage, raw: Tensor, memory: NDArray[np.uint8], chunk: bytes
     ) -> None:
-        """Check a chunk, and write it to its place."""
+        """Check a chunk, and append it to the payload."""
         start, end = entry.received, entry.received + len(chunk)
         if len(chunk) > CHUNK_BYTES_MAX or end > entry.header.num_bytes:
             raise Refused(Reason.SIZE, f"a chunk of {len(chunk)} bytes at {start}")
@@ -308,11 +310,11 @@ class Receiver:
         stream: _Stream,
         refused: Refused,
     ) -> None:
-        """Tell both ends, and whoever reads the log once."""
-        self._note(refused, context)
+        """Report a refusal to the sender and to the waiting task, and log it once."""
+        self._count_refusal(refused, context)
         if entry is not None and entry.stop == stream.stop:
             entry.stop = None
-            if refused.reason is Reason.TRUNCATED:  # so a connection that breaks looks as well
+            if refused.reason is Reason.TRUNCATED:  # a broken connection looks the same
                 box.broken(entry, self.limits.keepalive)
             else:
                 box.fail(entry, error_of(refused.reason, str(refused)))
@@ -324,7 +326,7 @@ class Receiver:
                 while isinstance(await context.read(), bytes):
                     pass
 
-    def _note(self, refused: Refused, context: Context) -> None:
+    def _count_refusal(self, refused: Refused, context: Context) -> None:
         kind = refused.reason.name.lower()
         self.counters.refused[kind] = self.counters.refused.get(kind, 0) + 1
         if refused.reason in ORDINARY:

@@ -1,4 +1,10 @@
-"""The connections of one process to another."""
+"""The connections from one process to one peer, and the rule for when they have failed.
+
+A ping waits behind payload, so only connections without payload are judged by pings. A transfer has
+failed when no payload has moved to or from its peer for the keepalive and the peer does not answer
+pings, or after four keepalives. (The simulator has no queues, and fails a transfer after one
+keepalive.)
+"""
 
 from __future__ import annotations
 
@@ -18,19 +24,19 @@ from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, N
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
 EAGER_BYTES_MAX = 4 << 20
-"""What a peer may be sent before it has said that it has room, all messages together."""
+"""Bytes that a peer may be sent before it has confirmed room, all messages together."""
 
 
 class Route:
-    """The way to one peer: a connection for payload, and one for small control messages.
+    """The connections to one peer: one for payload, and one for small control messages.
 
     Attributes:
         address: the peer's; None: not known yet.
         edition: of the peer's certificate; those before it are revoked.
-        life: the peer's, as far as it is known.
+        process_id: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
         turn: held by the message whose payload is being written, so that one comes after the other.
-        slots: how many messages may be on their way, by whether they are control messages.
+        slots: limit the messages in flight, by whether they are control messages.
         sent, received: payload that the peer has confirmed, and that has come from it.
     """
 
@@ -92,7 +98,7 @@ class Route:
         return asyncio.get_running_loop().time() - self._moved_at < self._limits.keepalive
 
     def is_slow(self, since: float) -> bool:
-        """Return whether the line is only slow, though a transfer has stood still since then.
+        """Return whether the link is only slow, although a transfer has stalled since `since`.
 
         The transfer may wait behind other payload. Or a packet was lost where the queue is deep,
         and takes several round trips to be replaced, while pings still get through.
@@ -110,7 +116,7 @@ class Route:
         return None if self._credentials is None else expired(self._credentials.ends)
 
     def close(self) -> Coroutine[None, None, None]:
-        """Use the connections no more from now on; the result ends them, and what is on them."""
+        """Detach the connections now, and return a coroutine that closes them and their streams."""
         channels = list(self._channels.values())
         self._channels = {}
         return _close(channels)

@@ -1,4 +1,8 @@
-"""The sending half of the transport: one message from `send` to the receiver's verdict."""
+"""The sending end of a stream: one message, from `send` to the receiver's verdict.
+
+The size of chunks follows the rate that the receiver confirms, so that a slow link still shows
+progress.
+"""
 
 from __future__ import annotations
 
@@ -32,20 +36,20 @@ from gossamer.utils.tensors import raw_bytes
 
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"
-TAKEN, WITHDRAWN = b"T", b"W"  # what a withdrawal is answered with
-WAITS = b""  # in a chunk's place: the sender lives, and copies it or sends others before
+TAKEN, WITHDRAWN = b"T", b"W"  # the answers to a withdrawal
+WAITS = b""  # an empty chunk: the sender is alive, but copies the payload or waits its turn
 
 _LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
 _CHUNK_S = 0.125  # a chunk takes about so long, as the receiver sees progress in whole chunks only
 _LEAST_PACED_BYTES = 1 << 10
-_PACED_PIECE_S = 0.01  # on a line of limited rate a piece takes so long
+_PACED_PIECE_S = 0.01  # the duration of a piece on a rate-limited link
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
 
 _PERMANENT = ("ssl_error_ssl", "certificate", "verification")
 _EAGER_BYTES = 1 << 20  # of one message
 
 RPC_ERRORS = (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError)
-"""What gRPC raises where a stream is no more."""
+"""The errors that gRPC raises for a stream that has ended."""
 
 
 @dataclass
@@ -57,7 +61,7 @@ class Counters:
             included; TLS and HTTP/2 add about half a percent.
         delivered, taken_in: messages accepted by others, and accepted here.
         retries: attempts after a connection broke.
-        refused: messages that were not taken in here, by reason.
+        refused: messages that were refused here, by reason.
     """
 
     bytes_sent: int = 0
@@ -89,12 +93,12 @@ class Sender:
 
 
 class Sending:
-    """One message on its way; implements `Transfer`.
+    """One message in flight; implements `Transfer`.
 
     Args:
-        after: starts when these have arrived or failed. A receiver takes a message of a later round
-            or step as proof that none of an earlier one will come; two connections, and retries,
-            would otherwise let the later one come first.
+        after: transfers that must have arrived or failed before this one starts. A receiver takes a
+            message of a later round or step as proof that none of an earlier one will come; two
+            connections, and retries, would otherwise let the later one arrive first.
     """
 
     def __init__(
@@ -118,11 +122,11 @@ class Sending:
         self._watchdog: Watchdog | None = None
         self._is_attempting = False  # a stream is open
         self._begun = self._withdrawing = False
-        self.is_written = False  # all of it has been handed over, in this attempt
+        self.is_written = False  # all frames were passed to gRPC in this attempt
         self._on_written: Callable[[], None] | None = None
         self._moved = -1  # bytes that the receiver has confirmed
         self._borrowed = 0
-        self._go: asyncio.Future[int] | None = None  # from where to send
+        self._go: asyncio.Future[int] | None = None  # the offset to send from
         self._turn: Turn | None = None
         self._task = loop.create_task(self._run(), name=f"send {header.tag} to {route.worker}")
         sender.background(self._task)
@@ -138,19 +142,19 @@ class Sending:
         self.abandon(LinkFailed(f"worker {self.header.sender} gave the transfer up"), at_once=False)
 
     def abandon(self, error: CommError, *, at_once: bool = True) -> None:
-        """End it with `error`, and withdraw what the receiver has not taken.
+        """Fail the transfer with `error`, and withdraw it unless the receiver has taken it.
 
-        Unless `at_once`, its fate is open until the receiver has answered to the withdrawal.
+        Unless `at_once`, the outcome stays open until the receiver has answered the withdrawal.
         """
         if self._done.done() and self._done.exception() is not None:
             return
         if not at_once and self._withdrawing:
             return
         self._task.cancel()
-        self._give_up(error, at_once=at_once)
+        self._fail_and_withdraw(error, at_once=at_once)
 
-    def _give_up(self, error: CommError, *, at_once: bool) -> None:
-        if self._done.done():  # it was accepted: from now on that is open again
+    def _fail_and_withdraw(self, error: CommError, *, at_once: bool) -> None:
+        if self._done.done():  # it was accepted, but the withdrawal may still undo that
             self._done = asyncio.get_running_loop().create_future()
             self._done.add_done_callback(_mark_read)
         self._payload = None
@@ -164,7 +168,7 @@ class Sending:
             self._sender.background(loop.create_task(self._withdraw(error)))
 
     async def settled(self) -> None:
-        """Wait until it has arrived or has failed."""
+        """Wait until the message has arrived or failed."""
         await asyncio.wait([self._done])
 
     def precedes(self, header: Header) -> bool:
@@ -177,16 +181,16 @@ class Sending:
         )
 
     def when_done(self, callback: Callable[[Sending], None]) -> None:
-        """Call back once its task has ended."""
+        """Call `callback` when the transfer's task has ended."""
         self._task.add_done_callback(lambda _: callback(self))
 
     def when_written(self, callback: Callable[[], None]) -> None:
-        """Call back once all of it has been handed over, in each attempt."""
+        """Call `callback` in each attempt, when all frames have been passed to gRPC."""
         self._on_written = callback
 
     @property
     def is_done(self) -> bool:
-        """Return whether its fate is known."""
+        """Return whether the message has arrived or failed."""
         return self._done.done()
 
     # ------------------------------------------------------------------------------- its own task
@@ -211,10 +215,12 @@ class Sending:
                 self._done.set_exception(LinkFailed("the transport was closed"))
 
     async def _deliver(self) -> None:
-        """Attempts until there is a verdict, or nothing has moved for the keepalive."""
+        """Retry until there is a verdict, or nothing has moved for the keepalive."""
         task = asyncio.current_task()
         assert task is not None
-        dog = self._watchdog = Watchdog(self._sender.keepalive_s, task.cancel, self._is_excused)
+        watchdog = self._watchdog = Watchdog(
+            self._sender.keepalive_s, task.cancel, self._is_excused
+        )
         trouble = "it does not answer"
         backoff = _BACKOFF_S
         try:
@@ -235,20 +241,20 @@ class Sending:
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _BACKOFF_MAX_S)
         except asyncio.CancelledError:
-            if not dog.tripped or self._done.done():
+            if not watchdog.tripped or self._done.done():
                 raise
             task.uncancel()
             error = LinkFailed(self._failure(trouble))
-            self._give_up(error, at_once=True)
+            self._fail_and_withdraw(error, at_once=True)
             raise error from None
         finally:
-            dog.stop()
+            watchdog.stop()
         await asyncio.sleep(self._sender.delay_s)
         if verdict.kind == "refused":
             raise error_of(verdict.reason, f"worker {self._route.worker}: {verdict.text}")
 
     def _is_excused(self, fed_at: float) -> bool:
-        """Return whether to wait on. Between attempts a peer that answers is no reason to."""
+        """Return whether to keep waiting. Between attempts, answered pings are no reason to."""
         return self._route.is_slow(fed_at) if self._is_attempting else self._route.is_moving()
 
     def _failure(self, trouble: str) -> str:
@@ -258,7 +264,7 @@ class Sending:
         )
 
     async def _attempt(self) -> Reply:
-        """One stream. Returns the verdict; raises `_Broken` where there is none."""
+        """Send the message on one stream and return the verdict. Raises `_Broken` without one."""
         channel = self._route.channel(self._control)
         if channel is None:
             raise _Broken(f"no address is known for worker {self._route.worker}")
@@ -298,7 +304,7 @@ class Sending:
                 raise failure
 
     async def _read(self, call: aio.StreamStreamCall[bytes, bytes]) -> Reply:
-        """Replies until the verdict."""
+        """Read replies, and return the verdict."""
         assert self._watchdog is not None and self._go is not None
         while True:
             frame = await call.read()
@@ -325,20 +331,21 @@ class Sending:
             self._watchdog.feed()
 
     def _confirm(self, num_bytes: int) -> None:
-        """Note that the receiver has so many bytes of the payload."""
+        """Record that the receiver has `num_bytes` of the payload."""
         if not self._control:
             now = asyncio.get_running_loop().time()
             self._route.sent.add(num_bytes - max(self._moved, 0), now)
         self._moved = max(self._moved, num_bytes)
 
     async def _write(self, call: aio.StreamStreamCall[bytes, bytes], header: Header) -> None:
-        """Header, chunks and trailer. What goes wrong with the stream, its reader sees as well."""
+        """Write header, chunks and trailer. Errors of the stream are left to `_read`."""
         payload, go = self._payload, self._go
         if payload is None:
-            return  # given up before this attempt began
+            return  # abandoned before this attempt began
         assert go is not None
         waiting = self._sender.keepalive_s / 4, lambda: self._put(call, WAITS)
-        checksum, place = 0, 0
+        checksum = 0
+        position = 0
         turn = self._turn = Turn(self._route.turn)
         try:
             await self._put(call, pack_header(header))
@@ -346,13 +353,13 @@ class Sending:
             if not self._control:
                 await turn.take(*waiting)
             if not header.retry:  # beginning before the receiver answers saves a round trip
-                place = raw.numel() if self._control else min(self._borrow(), raw.numel())
-                checksum = await self._put_chunks(call, raw, 0, place, checksum)
-            if place < raw.numel() or header.retry:
+                position = raw.numel() if self._control else min(self._borrow(), raw.numel())
+                checksum = await self._put_chunks(call, raw, 0, position, checksum)
+            if position < raw.numel() or header.retry:
                 offset = await go
                 if header.retry:
-                    checksum, place = await self._skip(raw, offset)
-                checksum = await self._put_chunks(call, raw, place, raw.numel(), checksum)
+                    checksum, position = await self._skip(raw, offset)
+                checksum = await self._put_chunks(call, raw, position, raw.numel(), checksum)
             await self._put(call, pack_trailer(checksum))
             self.is_written = True
             if self._on_written is not None:
@@ -364,7 +371,7 @@ class Sending:
             turn.end()
 
     def _borrow(self) -> int:
-        """Bytes that may be sent unasked; `_give_back` when they have room, or are no more."""
+        """Reserve bytes to send before the receiver's "go"; `_give_back` releases them."""
         self._borrowed = min(_EAGER_BYTES, self._route.eager_bytes)
         self._route.eager_bytes -= self._borrowed
         return self._borrowed
@@ -377,29 +384,30 @@ class Sending:
         self,
         call: aio.StreamStreamCall[bytes, bytes],
         raw: Tensor,
-        place: int,
+        position: int,
         until: int,
         checksum: int,
     ) -> int:
-        """Send bytes `place` to `until`; returns the checksum with them."""
-        while place < until:
-            end = min(until, place + self._next_chunk_bytes())
-            await self._pace(end - place)
-            chunk = chunk_of(raw, place, end)
+        """Send the bytes from `position` to `until`, and return the updated checksum."""
+        while position < until:
+            end = min(until, position + self._next_chunk_bytes())
+            await self._pace(end - position)
+            chunk = chunk_of(raw, position, end)
             checksum = zlib.crc32(chunk, checksum)
             await self._put(call, chunk)
-            place = end
+            position = end
         return checksum
 
     async def _skip(self, raw: Tensor, offset: int) -> tuple[int, int]:
-        """The checksum of what the receiver has already."""
-        checksum, place = 0, 0
-        while place < offset:
-            end = min(offset, place + CHUNK_BYTES_MAX)
-            checksum = zlib.crc32(chunk_of(raw, place, end), checksum)
-            place = end
+        """Return the checksum of the bytes that the receiver already has, and their end."""
+        checksum = 0
+        position = 0
+        while position < offset:
+            end = min(offset, position + CHUNK_BYTES_MAX)
+            checksum = zlib.crc32(chunk_of(raw, position, end), checksum)
+            position = end
             await asyncio.sleep(0)
-        return checksum, place
+        return checksum, position
 
     def _next_chunk_bytes(self) -> int:
         """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
@@ -409,7 +417,7 @@ class Sending:
         return int(min(fitting, piece))
 
     async def _pace(self, num_bytes: int) -> None:
-        """Wait for the line."""
+        """Wait until the rate limit lets `num_bytes` pass."""
         loop = asyncio.get_running_loop()
         if self._sender.line.rate is None or self._control:
             return
@@ -418,7 +426,7 @@ class Sending:
         while (left := when - loop.time()) > 0:
             await asyncio.sleep(min(left, patience_s))
             if left > patience_s and self._watchdog is not None:
-                self._watchdog.feed()  # so long a wait is our own, and no stall of the peer's
+                self._watchdog.feed()  # this wait is our own, not a stall of the peer
 
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
         """Write a frame."""
@@ -428,7 +436,7 @@ class Sending:
         self._sender.counters.bytes_sent += len(frame)
 
     async def _withdraw(self, error: CommError) -> None:
-        """Tell the receiver, for as long as a message would be tried."""
+        """Withdraw the message at the receiver, and settle the transfer by its answer."""
         taken = False
         try:
             taken = await self._ask_withdrawal()
@@ -439,7 +447,7 @@ class Sending:
                 self._done.set_exception(error)
 
     async def _ask_withdrawal(self) -> bool:
-        """Return whether the receiver had taken the message before; no where it does not answer."""
+        """Return whether the receiver had taken the message; False after a silent keepalive."""
         frame = pack_header(self.header)
         loop = asyncio.get_running_loop()
         until = loop.time() + self._sender.keepalive_s
@@ -462,7 +470,7 @@ class Sending:
 
 
 def error_of(reason: Reason, message: str) -> CommError:
-    """The error that a refusal is for both ends."""
+    """Return the error that both ends raise for a refusal."""
     if reason is Reason.NOT_FINITE:
         return PayloadNotFinite(message)
     if reason is Reason.CHECKSUM:
@@ -482,6 +490,6 @@ def _describe(error: BaseException) -> str:
 
 
 def _mark_read(future: asyncio.Future[None]) -> None:
-    """A failure that nobody awaits is the method's decision, not a lost error."""
+    """Mark a failure as retrieved: a method may choose not to await a transfer."""
     if not future.cancelled():
         future.exception()

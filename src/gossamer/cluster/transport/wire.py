@@ -36,7 +36,7 @@ CONTROL_BYTES_MAX = 1 << 16  # larger control messages go with the payload
 REASON_BYTES_MAX = 512
 DIMENSIONS_MAX = 64  # as torch has it
 NOTE_NUMBERS_MAX = 255
-ID_BYTES = 16  # of a message, and of one life of a worker
+ID_BYTES = 16  # of a message id, and of a process id
 _ELEMENTS_MAX = 1 << 48
 NO_PROCESS_ID = bytes(ID_BYTES)
 
@@ -79,27 +79,27 @@ class Reason(Enum):
     PROTOCOL = 1  # not this protocol, or another version
     MALFORMED = 2  # a field that makes no sense
     SIZE = 3  # lying length, absurd shape, more than may be sent
-    RUN = 4  # of another run
-    IDENTITY = 5  # the sender is not who its certificate says, or the receiver is not me
+    RUN = 4  # from another run
+    IDENTITY = 5  # the sender is not who its certificate says, or the receiver is another
     REPLAY = 6  # was sent before
     TRUNCATED = 7  # the stream ended early
     SLOW = 8  # no header in time, or nothing moved
     CHECKSUM = 9  # arrived damaged
     NOT_FINITE = 10  # NaN or infinity
-    LATE = 11  # given up here, or of an earlier round
-    WITHDRAWN = 12  # the sender gave it up
-    GONE = 13  # the receiver takes the sender for gone
-    LIFE = 14  # meant for an earlier life of the receiver
+    LATE = 11  # no longer awaited, or of an earlier round
+    WITHDRAWN = 12  # the sender has withdrawn it
+    GONE = 13  # the receiver considers the sender lost
+    LIFE = 14  # from or for a process that has been replaced
     CROWDED = 15  # too many messages from this sender at once
     CLOSING = 16  # the receiver is shutting down
 
 
 ORDINARY = frozenset({Reason.LATE, Reason.WITHDRAWN, Reason.GONE, Reason.LIFE, Reason.CLOSING})
-"""Reasons that honest workers meet in a run where somebody fails: counted, not warned of."""
+"""Reasons that correct workers meet when a peer fails: they are counted, but not logged."""
 
 
 class Refused(LinkFailed):
-    """A message or a frame that is not taken, and why."""
+    """A message or frame was refused; `reason` says why."""
 
     def __init__(self, reason: Reason, message: str) -> None:
         self.reason = reason
@@ -108,17 +108,17 @@ class Refused(LinkFailed):
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The facts about a message that travel before its payload.
+    """The description of a message, which is sent before its payload.
 
     Args:
         run_id: of the run; text of at most 64 bytes.
-        sender, receiver: worker indices.
+        sender, receiver: peer ids.
         tag: the message's tag.
         dtype, shape: of the payload.
-        traffic: how it is treated.
+        traffic: payload or control.
         message_id: 16 random bytes; the same when the transport tries again.
-        sender_life, receiver_life: 16 random bytes for each start of a worker's process; the
-            receiver's is `NO_PROCESS_ID` until it has said it.
+        sender_process_id, receiver_process_id: 16 random bytes for each start of a process; the
+            receiver's is `NO_PROCESS_ID` until it has sent it in a reply.
         retry: the transport tries again because the connection broke.
         note: of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
     """
@@ -138,17 +138,17 @@ class Header:
 
     @property
     def num_bytes(self) -> int:
-        """Size of the payload."""
+        """Return the size of the payload."""
         return math.prod(self.shape) * self.dtype.itemsize
 
     @property
     def goes_first(self) -> bool:
-        """Return whether it uses the connection for small control messages."""
+        """Return whether the message uses the connection for small control messages."""
         return self.traffic.goes_first and self.num_bytes <= CONTROL_BYTES_MAX
 
 
 def pack_header(header: Header) -> bytes:
-    """The header frame. Raises `ValueError` where a field does not fit its place."""
+    """Return the header frame. Raises `ValueError` if a field does not fit the format."""
     if header.dtype not in _CODES:
         raise ValueError(f"tensors of {header.dtype} cannot be sent")
     if min(header.tag[1:]) < 0:
@@ -184,7 +184,7 @@ def pack_header(header: Header) -> bytes:
 
 
 def parse_header(frame: bytes) -> Header:
-    """The header in `frame`, every field checked. Raises `Refused`; allocates next to nothing."""
+    """Parse and check the header in `frame`, allocating next to nothing. Raises `Refused`."""
     if len(frame) > HEADER_BYTES_MAX:
         raise Refused(Reason.MALFORMED, f"a header of {len(frame)} bytes")
     if len(frame) < _START.size:
@@ -209,14 +209,14 @@ def parse_header(frame: bytes) -> Header:
         raise Refused(Reason.MALFORMED, f"{flags=}, dtype {code}, {num_dims} dimensions")
     if min(numbers) < 0:
         raise Refused(Reason.MALFORMED, f"a tag with negative numbers: {numbers}")
-    place = _START.size + _FIXED.size
-    shape, place = _parse_shape(body, place, num_dims)
+    offset = _START.size + _FIXED.size
+    shape, offset = _parse_shape(body, offset, num_dims)
     note: tuple[int, ...] | None = None
     if flags & _LETTER:
-        note, place = _parse_note(body, place)
-    (run_id, kind), place = _parse_texts(body, place)
-    if place != len(body):
-        raise Refused(Reason.MALFORMED, f"{len(body) - place} bytes behind the header's end")
+        note, offset = _parse_note(body, offset)
+    (run_id, kind), offset = _parse_texts(body, offset)
+    if offset != len(body):
+        raise Refused(Reason.MALFORMED, f"{len(body) - offset} bytes behind the header's end")
     header = Header(
         run_id=run_id,
         sender=sender,
@@ -238,38 +238,38 @@ def parse_header(frame: bytes) -> Header:
     return header
 
 
-def _parse_shape(body: bytes, place: int, num_dims: int) -> tuple[tuple[int, ...], int]:
-    end = place + 8 * num_dims
+def _parse_shape(body: bytes, offset: int, num_dims: int) -> tuple[tuple[int, ...], int]:
+    end = offset + 8 * num_dims
     if end > len(body):
         raise Refused(Reason.MALFORMED, "the header ends in its shape")
-    shape = struct.unpack_from(f">{num_dims}Q", body, place)
+    shape = struct.unpack_from(f">{num_dims}Q", body, offset)
     # Strides are products of sizes too, so an empty tensor can have an absurd shape as well.
     if math.prod(max(size, 1) for size in shape) > _ELEMENTS_MAX:
         raise Refused(Reason.SIZE, f"absurd shape {_short(shape)}")
     return shape, end
 
 
-def _parse_note(body: bytes, place: int) -> tuple[tuple[int, ...], int]:
-    count = body[place] if place < len(body) else NOTE_NUMBERS_MAX + 1
-    end = place + 1 + 8 * count
+def _parse_note(body: bytes, offset: int) -> tuple[tuple[int, ...], int]:
+    count = body[offset] if offset < len(body) else NOTE_NUMBERS_MAX + 1
+    end = offset + 1 + 8 * count
     if count > NOTE_NUMBERS_MAX or end > len(body):
         raise Refused(Reason.MALFORMED, "the header ends in a note, or a note is too long")
-    return struct.unpack_from(f">{count}q", body, place + 1), end
+    return struct.unpack_from(f">{count}q", body, offset + 1), end
 
 
-def _parse_texts(body: bytes, place: int) -> tuple[list[str], int]:
+def _parse_texts(body: bytes, offset: int) -> tuple[list[str], int]:
     texts = []
     for _ in range(2):
-        length = body[place] if place < len(body) else 0
-        raw = body[place + 1 : place + 1 + length]
-        place += 1 + length
+        length = body[offset] if offset < len(body) else 0
+        raw = body[offset + 1 : offset + 1 + length]
+        offset += 1 + length
         if not 0 < len(raw) == length <= 64:
             raise Refused(Reason.MALFORMED, "the header ends in a text, or a text is empty")
         try:
             texts.append(raw.decode())
         except UnicodeDecodeError:
             raise Refused(Reason.MALFORMED, "a text that is not UTF-8") from None
-    return texts, place
+    return texts, offset
 
 
 def _short(shape: tuple[int, ...]) -> str:
@@ -280,7 +280,7 @@ def _short(shape: tuple[int, ...]) -> str:
 
 
 def chunk_of(raw: Tensor, start: int, end: int) -> bytes:
-    """Bytes `start` to `end` of `raw_bytes`; the only copy that the sender makes."""
+    """Return bytes `start` to `end` of `raw_bytes`; the only copy that the sender makes."""
     return raw[start:end].cpu().numpy().tobytes()
 
 
@@ -298,7 +298,7 @@ def is_finite_chunk(raw: Tensor, start: int, end: int, dtype: torch.dtype) -> bo
 
 
 def pack_trailer(checksum: int) -> bytes:
-    """The last frame of a message."""
+    """Return the last frame of a message, which has its checksum."""
     return _TRAILER_MAGIC + _CHECKSUM.pack(checksum)
 
 
@@ -319,8 +319,8 @@ class Reply:
 
     Args:
         kind: "go", "progress", "accepted" or "refused".
-        num_bytes: what of the payload it holds ("go": send from there; "progress").
-        life: the receiver's, with "go".
+        num_bytes: of the payload that the receiver has; with "go", the offset to send from.
+        process_id: the receiver's, with "go".
         reason, text: with "refused".
     """
 
@@ -332,7 +332,7 @@ class Reply:
 
 
 def pack_reply(reply: Reply) -> bytes:
-    """The frame of a reply."""
+    """Return the frame of a reply."""
     if reply.kind == "go":
         return b"G" + struct.pack(">Q16s", reply.num_bytes, reply.process_id)
     if reply.kind == "progress":
@@ -344,7 +344,7 @@ def pack_reply(reply: Reply) -> bytes:
 
 
 def parse_reply(frame: bytes) -> Reply:
-    """The reply in `frame`. Raises `Refused` for anything else."""
+    """Return the reply in `frame`. Raises `Refused` if it is malformed."""
     kind, rest = frame[:1], frame[1:]
     if kind == b"G" and len(rest) == 8 + ID_BYTES:
         num_bytes, process_id = struct.unpack(">Q16s", rest)
