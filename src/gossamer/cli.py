@@ -142,7 +142,7 @@ def gossamer(version: VersionOption = False) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """The entry point: run a command and exit with its code."""
-    _mend_streams()
+    _repair_streams()
     share_cores()
     code = run(arguments)
     gc.freeze()  # else the last collection looks at all objects of PyTorch, for most of a second
@@ -175,26 +175,30 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (KeyboardInterrupt, typer.Abort):
         return INTERRUPTED  # what there is to say was said where it happened
     except (GossamerError, OSError) as error:
-        return _say("\n".join([f"error: {error}", *_notes(error)]), RUN_FAILED)
+        return _print_error("\n".join([f"error: {error}", *_notes(error)]), RUN_FAILED)
     except ClickException as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # the help was shown
-            return _say("error: a command is missing; choose one of those above", USER_MISTAKE)
+            return _print_error(
+                "error: a command is missing; choose one of those above", USER_MISTAKE
+            )
         context = getattr(error, "ctx", None)
         help_page = f" (see: {context.command_path} --help)" if context is not None else ""
-        return _say(f"error: {_one_line(refusal(error))}{help_page}", USER_MISTAKE)
+        return _print_error(f"error: {_one_line(refusal(error))}{help_page}", USER_MISTAKE)
     return code if isinstance(code, int) else 0
 
 
 def _fail(kind: str, error: BaseException, code: int) -> int:
-    return _say("; ".join(_one_line(part) for part in [f"{kind}: {error}", *_notes(error)]), code)
+    return _print_error(
+        "; ".join(_one_line(part) for part in [f"{kind}: {error}", *_notes(error)]), code
+    )
 
 
 def _notes(error: BaseException) -> list[str]:
-    """Return the notes that an error got on its way: its files, how to go on, its trace."""
+    """Return the notes that an error got on its way: its files, how to continue, its trace."""
     return getattr(error, "__notes__", [])
 
 
-def _say(line: str, code: int) -> int:
+def _print_error(line: str, code: int) -> int:
     for argument in sys.argv[1:]:  # errors quote what was given, also a URL where none belongs
         line = scrubbed(line, argument)
     sys.stderr.write(line + "\n")
@@ -208,11 +212,11 @@ def _one_line(text: str) -> str:
 class _Terminal(io.FileIO):
     """A terminal that may be closed: writing to it fails then, and must not keep a run from saving.
 
-    The signal that tells of it comes a moment later.
+    SIGHUP comes only a moment later.
     """
 
     def write(self, data: ReadableBuffer) -> int:
-        """Write, or let it go nowhere where nobody can read it any more."""
+        """Write the data, or discard it if the terminal was closed."""
         try:
             return super().write(data)
         except OSError as error:
@@ -221,10 +225,10 @@ class _Terminal(io.FileIO):
             return memoryview(data).nbytes
 
 
-def _mend_streams() -> None:
-    """Give a program that was started without stdout or stderr one that leads nowhere.
+def _repair_streams() -> None:
+    """Replace a missing stdout or stderr by the null device, and guard those on a terminal.
 
-    Otherwise the first file that it opens would get their number, and their output.
+    Otherwise the first file that the program opens would get their number, and their output.
     """
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)

@@ -2,7 +2,7 @@
 
 GossamerError
 ├── ConfigError (ValueError)      the user's mistake, found before a run (exit 2)
-│   └── JoinRefused               a coordinator refuses a process (in cluster.control)
+│   └── JoinRefused               a coordinator refuses a process (cluster.coordinator.client)
 ├── CheckpointError               a checkpoint is missing, damaged or of another run
 │   └── UnknownVersion            a file that another release wrote; also a ConfigError
 ├── NonFiniteError                a loss, gradient or parameter became NaN or infinite
@@ -18,13 +18,13 @@ GossamerError
 │   │   └── WorkerFaulty          a worker's messages were invalid
 │   │       ├── ResultsDiffer     workers were about to adopt different results of it
 │   │       └── ResultVetoed      one worker alone has voted against the result
-│   └── OutOfSync                 the others have gone on without this worker, which has to rejoin
-├── SimulationError               the simulated world found something that must not happen
+│   └── OutOfSync                 the others have continued without this worker, which must rejoin
+├── SimulationError               the simulator found something that must not happen
 │   ├── Deadlock                  every task waits and no timer is left
 │   ├── DataRace                  a payload was written to while it was on its way
 │   └── InvariantViolated         an internal consistency check failed
-├── RunFailed                     the run cannot go on (exit 3)
-│   ├── OtherRun                  the coordinator holds another run (in cluster.control)
+├── RunFailed                     the run cannot continue (exit 3)
+│   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
 │   └── TooLate                   it has ended without this process, which holds no result
 └── Interrupted                   stopped by the user; a checkpoint exists (exit 130)
 """
@@ -179,7 +179,7 @@ class InvariantViolated(SimulationError):
 
 
 class RunFailed(GossamerError):
-    """The run cannot go on."""
+    """The run cannot continue."""
 
 
 class TooLate(RunFailed):
@@ -197,7 +197,7 @@ def check(condition: bool, message: str) -> None:
 
 
 def nearest(given: str, allowed: Iterable[str]) -> str:
-    """A hint like `; did you mean 'diloco'?`, or the allowed names where none is near."""
+    """Return a hint like `did you mean 'diloco'?`, or the allowed names where none is near."""
     names = sorted(allowed)
     close = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
     return f"did you mean {close[0]!r}?" if close else "allowed: " + ", ".join(names)

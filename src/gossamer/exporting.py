@@ -50,7 +50,7 @@ Shapes = Sequence[tuple[str, Sequence[int]]]  # of the tensors in a flat vector,
 
 @dataclass(frozen=True)
 class Exported:
-    """What an export is made of.
+    """The result of an export: the models that were averaged, and a note for the user.
 
     Args:
         note: what its user has to know to load it.
@@ -64,7 +64,7 @@ def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
     """Write the newest model of the run in `folder` to `out`, a new or empty folder.
 
     Args:
-        recipe: of the run, if its folder does not tell how to build the model.
+        recipe: of the run, if its folder does not record how to build the model.
 
     Raises `ConfigError` if there is no model or no way to build it, `CheckpointError` if files are
     damaged, and `OSError` if `out` cannot be written; no incomplete files are left.
@@ -171,8 +171,8 @@ def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: P
 def _merge_folders(folders: Sequence[Path], out: Path) -> None:
     """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
     first = folders[0]
-    with written_atomically(out) as aside:
-        shutil.copytree(first, aside, dirs_exist_ok=True)
+    with written_atomically(out) as temporary:
+        shutil.copytree(first, temporary, dirs_exist_ok=True)
         for file in sorted(path for path in first.rglob("*") if path.is_file()):
             copies = [folder / file.relative_to(first) for folder in folders]
             if file.suffix not in (".safetensors", ".bin", ".pt", ".pth"):
@@ -184,7 +184,7 @@ def _merge_folders(folders: Sequence[Path], out: Path) -> None:
                     f"{file} differs between the workers, and only safetensors are averaged; start "
                     f"the programs again with a new --store, and they end with one average"
                 )
-            save_file(_mean_of_files(copies), aside / file.relative_to(first), {"format": "pt"})
+            save_file(_mean_of_files(copies), temporary / file.relative_to(first), {"format": "pt"})
 
 
 def _mean_of_files(files: Sequence[Path]) -> dict[str, Tensor]:
@@ -235,11 +235,11 @@ def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported
 
 
 def _copy_model(run: RunFolder, out: Path) -> None:
-    with written_atomically(out) as aside:
+    with written_atomically(out) as temporary:
         if run.exported.is_dir():
-            shutil.copytree(run.exported, aside, dirs_exist_ok=True)
+            shutil.copytree(run.exported, temporary, dirs_exist_ok=True)
         else:
-            shutil.copy(run.path / "model.safetensors", aside)
+            shutil.copy(run.path / "model.safetensors", temporary)
 
 
 def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
@@ -294,19 +294,19 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
     """Return the run's model on the CPU. Raises `ConfigError` if it cannot be built here.
 
     Args:
-        worker: the folder of one of its workers, which may tell the settings.
+        worker: the folder of one of its workers, which may record the settings.
     """
     if recipe is not None:
         file = find_recipe(recipe)
         return _build(read_toml(file), file.parent)
     advice = "give the run's recipe with --recipe FILE"
-    told = None if worker is None else settings_in(worker)
-    if told is not None and told.recipe is not None:
-        tables = told.recipe
+    stored = None if worker is None else settings_in(worker)
+    if stored is not None and stored.recipe is not None:
+        tables = stored.recipe
     elif run.has_begun:
         tables = read_toml(run.path / "config.toml")
-    elif told is not None and not _has_digests(told.configuration["task"]):
-        tables = told.configuration
+    elif stored is not None and not _has_digests(stored.configuration["task"]):
+        tables = stored.configuration
     else:
         raise ConfigError(
             f"{str(run.path)!r} does not tell how to build its model; {advice}, or, if programs "

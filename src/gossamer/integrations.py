@@ -85,7 +85,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
             )
         self._run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
-        # A Trainer that fails calls no callback, and the network's thread would go on.
+        # A Trainer that fails calls no callback, and the network's thread would continue.
         failure = RunFailed("its Trainer has failed")
         threading._register_atexit(self._leave, failure)  # type: ignore[attr-defined]
         self._run.__enter__()
@@ -125,21 +125,21 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._leave()
         if is_over:
             return
-        told = (
+        ended = (
             f"the Trainer has ended after {state.global_step} steps, when this worker had done "
             f"{run.steps_completed} of the run's {run.num_steps}"
         )
         if not self._lasts_as_the_run:
-            told += "; leave out `max_steps`, or pass `max_steps=run.num_steps`"
+            ended += "; leave out `max_steps`, or pass `max_steps=run.num_steps`"
         elif not control.should_training_stop:
             raise RunFailed(
-                f"{told}: the run has gone back to a checkpoint, and the Trainer had planned too "
+                f"{ended}: the run has gone back to a checkpoint, and the Trainer had planned too "
                 f"few epochs for that. Start this program again to do the remaining steps"
             )
-        warnings.warn(f"{told}. The run continues without this worker", stacklevel=2)
+        warnings.warn(f"{ended}. The run continues without this worker", stacklevel=2)
 
     def _follow_run(self, state: Any, control: Any) -> None:
-        """Plan as many steps as the run has left: it may have gone on from a donor or checkpoint.
+        """Plan as many steps as the run has left: it may have continued from a donor or checkpoint.
 
         The Trainer can do more steps than it had planned until its last planned epoch ends.
         """
@@ -154,7 +154,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             self._announce("evaluation" if control.should_evaluate else "saving a checkpoint")
 
     def _announce(self, work: str) -> None:
-        """Tell the others of work that lasts until the next step."""
+        """Announce to the others work that lasts until the next step."""
         if not self._run.over:
             self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
 
@@ -208,15 +208,17 @@ class _Losses:
         """
         self._factor = factor
         # A compiled model would otherwise compile this anew for each batch of a step.
-        hear = torch.compiler.disable(self._hear)  # type: ignore[no-untyped-call]
-        self._handle = model.register_forward_hook(hear, with_kwargs=True)
+        hook = torch.compiler.disable(self._on_forward)  # type: ignore[no-untyped-call]
+        self._handle = model.register_forward_hook(hook, with_kwargs=True)
 
     def end(self) -> None:
         """Stop collecting."""
         if self._handle is not None:
             self._handle.remove()
 
-    def _hear(self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any) -> None:
+    def _on_forward(
+        self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any
+    ) -> None:
         loss = getattr(output, "loss", None)
         if not model.training or not isinstance(loss, Tensor):
             return

@@ -1,4 +1,7 @@
-"""Runs from a program that are kept in folders: `gossamer.simulate(..., out=DIR)` and `load`."""
+"""Runs from a program that are kept in folders: `gossamer.simulate(..., out=DIR)` and `load`.
+
+This `simulate` adds the run folder to the simulator's, because `sim` may not import `report`.
+"""
 
 from __future__ import annotations
 
@@ -105,13 +108,13 @@ def simulate(
         "stop": stop,
     }
     simulator.check_kinds(method, task, (training, network, timing, faults, measure))
-    with _heard(listener, method.name) as given["listener"]:
+    with _listener_or_progress(listener, method.name) as given["listener"]:
         return simulator.simulate(**given) if out is None else _simulate_in(Path(out), given)
 
 
 @contextmanager
-def _heard(listener: Listener | None, label: str) -> Iterator[Listener]:
-    """Give a run's listener; where the program has none, one that shows progress."""
+def _listener_or_progress(listener: Listener | None, label: str) -> Iterator[Listener]:
+    """Yield the program's listener or, if it has none, one that shows progress."""
     if listener is not None:
         yield listener
         return
@@ -158,14 +161,14 @@ def _simulate_in(out: Path, given: dict[str, Any]) -> SimulationResult:
 
 def _stopping(stop: StopFlag | None) -> AbstractContextManager[StopFlag]:
     """Return a context with the flag that stops a run: the program's own, or that of Ctrl-C."""
-    is_main = threading.current_thread() is threading.main_thread()  # it alone hears signals
+    is_main = threading.current_thread() is threading.main_thread()  # it alone receives signals
     if stop is None and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         return stopping_on_signals()
     return nullcontext(stop or StopFlag())
 
 
 def _recipe_of(given: dict[str, Any]) -> Recipe:
-    """Return the settings of a run whose task is an object, as its folder tells them."""
+    """Return the settings of a run whose task is an object, for its folder."""
     method = given["method"]
     task = given["task"]
     training = given["training"] or Training()

@@ -85,7 +85,7 @@ def _given(fault: Any) -> str:
 
 
 def _names_at(loc: list[str], model: type[BaseModel]) -> list[str]:
-    """Names of the settings of what lies at `loc`; none where it is no table."""
+    """Return the names of the settings in the table at `loc`; none if it is no table."""
     current: type[BaseModel] | None = model
     for part in loc:
         if part.isdigit():
@@ -98,5 +98,5 @@ def _names_at(loc: list[str], model: type[BaseModel]) -> list[str]:
 
 
 def _kinds(annotation: object) -> list[object]:
-    """A type, and all that it is made of: `tuple[int, ...] | None` has int and None."""
+    """Return a type and its parts: `tuple[int, ...] | None` includes int and None."""
     return [annotation, *(kind for part in get_args(annotation) for kind in _kinds(part))]

@@ -85,7 +85,7 @@ class Tracking:
         name: of the run there.
         folder: for what it writes.
         settings: of the run, to be shown there.
-        warn: hears once where the tracker fails.
+        warn: is called once if the tracker fails.
 
     Raises `ConfigError` for an unknown tracker, and where its package is not installed.
     """
@@ -116,7 +116,7 @@ class Tracking:
             raise missing
 
     def __call__(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Take an event."""
+        """Queue the measurements of an event for the tracker; the event "end" closes it."""
         if kind in _KINDS and "round" in fields:
             values = {
                 key: float(value)

@@ -105,7 +105,7 @@ def test_a_terminal_that_is_closed_takes_what_is_written(monkeypatch: pytest.Mon
     ours, theirs = pty.openpty()
     with os.fdopen(theirs, "w") as terminal:
         monkeypatch.setattr("sys.stderr", terminal)
-        cli._mend_streams()
+        cli._repair_streams()
         print("before", file=sys.stderr)
         assert os.read(ours, 100).strip() == b"before"
         os.close(ours)

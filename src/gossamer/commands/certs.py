@@ -1,4 +1,4 @@
-"""`gossamer certs`."""
+"""`gossamer certs`: issue, renew and revoke the certificates of a run."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def certs(
         extend = extend or bool(names)
         files += authority.issue(out, workers, hosts, extend=extend, num_syncers=syncers)
     if names:
-        _tell_next_steps(files[0], names, unknown)
+        _print_next_steps(files[0], names, unknown)
     if json:
         print_json({"folder": str(out), "files": [file.name for file in files]})
         return
@@ -87,8 +87,8 @@ def certs(
     print_note(f"{len(files)} files written; ca-key.pem stays with you")
 
 
-def _tell_next_steps(listing: Path, names: list[str], unknown: list[str]) -> None:
-    """Say what makes a revocation take effect; `unknown`: names that had no certificate here."""
+def _print_next_steps(listing: Path, names: list[str], unknown: list[str]) -> None:
+    """Print what makes a revocation take effect; `unknown`: names that had no certificate here."""
     for name in unknown:
         print_note(f"{listing.parent} had no {name}.pem; check that {name} is the lost site")
     print_note(

@@ -42,7 +42,7 @@ DEMO_METHODS = {
     "GlobalM1LocalM2-subset": "GlobalM1LocalM2-subset:mix2_subset=layers.0",
 }
 
-# There is nothing to save; and a plan is a simulation, whatever world the recipe is for.
+# There is nothing to save; and a plan is a simulation, whatever runtime the recipe is for.
 UNTRAINED = ('run.numerics="none"', "run.batched=false", "run.checkpoint_every=0", "run.world=sim")
 
 _RANGE = re.compile(r"[\d.]+[^,/]*\.\.[\d.]+[^,/]*")  # 1e-3..1e-1, and no path
@@ -314,7 +314,7 @@ def run_comparison(
     on: Literal["local", "ray"] = "local",
     json: bool,
 ) -> None:
-    """Carry out what is not there yet, write `comparison.json` and print it.
+    """Run the entries that are left, write `comparison.json` and print it.
 
     Raises `RunFailed` where no run has learned anything.
     """
@@ -352,7 +352,7 @@ def run_comparison(
 
 
 def _draw(comparison: Comparison, console: Console) -> None:
-    """Draw loss against time below the table, where the package for it is there."""
+    """Draw loss against time below the table, if plotext is installed."""
     from gossamer.report.plots import OVER_TIME, loss_curves
     from gossamer.report.records import read_records
     from gossamer.report.terminal_plot import terminal_plot

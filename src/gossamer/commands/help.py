@@ -64,7 +64,7 @@ class CommandWithProgram(CommandWithExamples):
         return list(super().parse_args(ctx, own))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        """Say in the usage line where the program comes."""
+        """Add the program to the usage line."""
         return [*super().collect_usage_pieces(ctx), "[-- PROGRAM ...]"]
 
 

@@ -23,10 +23,10 @@ class Kind:
     """A kind of recipe.
 
     Args:
-        about: says what it is for.
+        about: its purpose, in words.
         recipe: its file, below the package's data.
-        program: a file of Python that it names; None: it names none.
-        command: runs it.
+        program: the Python file that the recipe refers to, if any.
+        command: the subcommand that runs the recipe.
     """
 
     about: str
@@ -105,7 +105,7 @@ def init(
 def _recipe_text(kind: Kind, stem: str, program: Path | None) -> str:
     """Return the recipe under a header of its own: what it is, and how to use it."""
     text = (_DATA / kind.recipe).read_text(encoding="utf-8")
-    if text.startswith("#"):  # a shipped one, whose header speaks of itself
+    if text.startswith("#"):  # a shipped recipe, whose header does not fit the copy
         text = text.partition("\n\n")[2]
     if program is not None:
         text = text.replace("FILE.py", program.name)

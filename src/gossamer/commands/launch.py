@@ -129,7 +129,8 @@ def launch(
     require_cluster_extra("ray" if on == "ray" else "cluster")
     if resume is not None and out is not None:
         raise ConfigError("--resume continues the run in its own folder; leave out --out")
-    program, changes = context.meta[PROGRAM], list(changes or [])
+    program = context.meta[PROGRAM]
+    changes = list(changes or [])
     if restarts is not None:
         changes.append(f"cluster.restarts={restarts}")
     if program or (resume is not None and (resume / PROGRAM_JSON).is_file()):
@@ -218,7 +219,7 @@ def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan
 
     recipe = _as_launched(load_cluster_recipe(path, changes))
     job = job_of(recipe)
-    _check_places(recipe, job, on)
+    _check_machine(recipe, job, on)
     return LaunchPlan(recipe, job, RunFolder.create(out, recipe))
 
 
@@ -255,17 +256,20 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
         )
     run_id, rounds = start
     check_end(asked, rounds)
-    _check_places(asked, job, on)  # refused while the folder is still as it was
+    _check_machine(asked, job, on)  # refused while the folder is still as it was
     earlier = folder.reopen_after(asked, None if syncers else rounds)
     clear(path)  # now that no other process has the folder
     return LaunchPlan(asked, job, folder, run_id, earlier)
 
 
 def _as_launched(recipe: Recipe) -> Recipe:
-    """Return the recipe with one thread for each process, unless it says otherwise, and with a
-    checkpoint of each round that is to be measured.
+    """Return the recipe as a launch runs it.
+
+    Each process has one thread unless the recipe says otherwise, and each round that is to be
+    evaluated has a checkpoint.
     """
-    threads, saved = recipe.run.threads or 1, recipe.run.checkpoint_every
+    threads = recipe.run.threads or 1
+    saved = recipe.run.checkpoint_every
     every = math.gcd(1 if saved is None else saved, recipe.measure.every)
     if saved not in (None, every):
         print_note(
@@ -277,7 +281,7 @@ def _as_launched(recipe: Recipe) -> Recipe:
 
 
 def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
-    """Run it. An error leaves with notes: where the files are, and how to go on."""
+    """Run a launch plan. Errors get notes: where the files are, and how to continue."""
     import torch
 
     from gossamer.launch.recipe_session import STORE, RecipeSession
@@ -285,7 +289,8 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     from gossamer.launch.session import follow
 
     recipe, folder = plan.recipe, plan.folder
-    threads, workers = recipe.run.threads or 1, recipe.train.workers
+    threads = recipe.run.threads or 1
+    workers = recipe.train.workers
     torch.set_num_threads(threads)
     plan.folder.record(
         "start",
@@ -308,7 +313,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
             f"{recipe.method.name}, {format_workers(workers)}",
             folder.path,
             resources_of(on, needs, recipe.cluster, folder.path),
-            lambda places, view: RecipeSession(plan, places, view),
+            lambda resources, view: RecipeSession(plan, resources, view),
         )
     except ConfigError:
         if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):
@@ -320,8 +325,8 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
         folder.close()
 
 
-def _check_places(recipe: Recipe, job: Job, on: On) -> None:
-    """Raise `ConfigError` where this machine cannot have the processes, if they are to be here."""
+def _check_machine(recipe: Recipe, job: Job, on: On) -> None:
+    """Raise `ConfigError` if a local launch does not fit this machine."""
     if on == "local":
         _check_local(recipe)
         _check_room(recipe, job)
@@ -347,17 +352,17 @@ def _check_local(recipe: Recipe) -> None:
     from gossamer.deployment import credentials_of
 
     workers, cluster = recipe.train.workers, recipe.cluster
-    places = range(workers + recipe.method.num_syncers)
+    peer_ids = range(workers + recipe.method.num_syncers)
     host, port = split_address(cluster.listen)
     if is_wildcard(host):
         raise ConfigError(
             f"cluster.listen: nobody can connect to {cluster.listen}; name an address of this "
             f"machine, or leave it out"
         )
-    if port != 0 and len(places) > 1:
+    if port != 0 and len(peer_ids) > 1:
         raise ConfigError(
-            f"cluster.listen: {len(places)} processes on this machine cannot all listen at "
+            f"cluster.listen: {len(peer_ids)} processes on this machine cannot all listen at "
             f"{cluster.listen}; use port 0 (any free one), or leave it out"
         )
-    for place in places:
-        credentials_of(cluster.certificates, peer_name(place, workers))
+    for peer_id in peer_ids:
+        credentials_of(cluster.certificates, peer_name(peer_id, workers))

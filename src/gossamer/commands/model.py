@@ -66,7 +66,7 @@ def sample(
 
 
 def _writer_of(run: Path) -> Writer:
-    """The averaged model of a run. It needs no data, which may lie on another machine."""
+    """Return a run's averaged model as a writer. It needs no data, which may be elsewhere."""
     from gossamer.report.run_folder import RunFolder, read_json_object
     from gossamer.tasks.causal_lm import exported_writer
     from gossamer.tasks.models.llama import SHAPES, Llama
@@ -200,7 +200,7 @@ def _rank(trained: _Trained) -> SensitivityResult:
 
 
 def _predictor(trained: _Trained) -> Callable[[Tensor], Tensor]:
-    """Logits on the task's probe batch for a flat vector [P], with the averaged model's buffers."""
+    """Return a function from parameters [P] to logits on the probe batch, with mean buffers."""
     import torch
 
     from gossamer.training.task import Predicts

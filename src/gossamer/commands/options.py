@@ -90,12 +90,12 @@ def check_ending(option: str, file: Path | None, *endings: str) -> None:
 
 
 def print_json(content: dict[str, Any]) -> None:
-    """The machine form of a command's result, on stdout."""
+    """Print a command's result as JSON on stdout."""
     from gossamer.utils.files import to_json
 
     sys.stdout.write(to_json(content, indent=2) + "\n")
 
 
 def print_files(folder: Path) -> None:
-    """Say where a run's or comparison's files are, and how to look at them."""
+    """Print where a run's or comparison's files are, and how to look at them."""
     print_note(f"files: {folder}; next: {gossamer_command('report', folder)}")

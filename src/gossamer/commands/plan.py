@@ -212,34 +212,34 @@ def _answer(question: Question, methods: list[str] | None, *, json: bool) -> Non
     present = {name: result for (name, factor), result in found.items() if factor == 1}
     refused = {name: result for name, result in present.items() if isinstance(result, str)}
     estimates = [result for result in present.values() if isinstance(result, RunEstimate)]
-    _tell_refused(refused, are_all=not estimates)
+    _report_refused(refused, are_all=not estimates)
     estimates.sort(key=lambda e: e.time_s)
     decision = decide(question, estimates, lambda asked: found[asked[1:]])
     if json:
         print_json(_as_json(question, estimates, refused, decision, left_out))
         return
     console = stdout_console()
-    for line in [*_words(question, decision, left_out, estimates), ""]:
+    for line in [*_recommendation_lines(question, decision, left_out, estimates), ""]:
         console.print(line, soft_wrap=True)
     console.print(_table(question, estimates))
     print_note(_assumptions(question))
 
 
-def _tell_refused(refused: dict[str, str], *, are_all: bool) -> None:
-    """Say which methods are left out, and why. Raises `ConfigError` where none is left."""
+def _report_refused(refused: dict[str, str], *, are_all: bool) -> None:
+    """Print which methods are left out, and why. Raises `ConfigError` where none is left."""
     if are_all:
         raise ConfigError("; ".join(f"{name}: {why}" for name, why in refused.items()))
     for name, why in refused.items():
         print_note(f"left out: {name} ({why})")
 
 
-def _words(
+def _recommendation_lines(
     question: Question,
     decision: Decision,
     left_out: list[DroppedSite],
     estimates: list[RunEstimate],
 ) -> list[str]:
-    """Return the recommendation and what belongs to it, a line each."""
+    """Return the recommendation with its reasons and alternatives, as lines."""
     from gossamer.plan.decision import faster_without_loss
     from gossamer.utils.units import format_bytes, format_count, format_duration
 
@@ -451,7 +451,7 @@ def _utilizations(
             refused[name] = reasons[0]
         else:
             found[name] = [result.utilization for result in row if not isinstance(result, str)]
-    _tell_refused(refused, are_all=not found)
+    _report_refused(refused, are_all=not found)
     return found
 
 
@@ -475,7 +475,7 @@ def _sweep_table(sweep: Sweep) -> Any:
 
 
 def _draw(sweep: Sweep, console: Console) -> None:
-    """Draw the curves below the table, where the package for it is there."""
+    """Draw the curves below the table, if plotext is installed."""
     from gossamer.report.sweep_plot import sweep_in_terminal
 
     try:

@@ -104,7 +104,7 @@ def probe(
         credentials=credentials_of(certs, f"worker-{index}"),
     )
     if join is None:
-        measured = asyncio.run(site.lead(workers or 0, partial(_tell_address, certs)))
+        measured = asyncio.run(site.lead(workers or 0, partial(_print_join_command, certs)))
     else:
         measured = asyncio.run(site.follow(join))
     measured.check()
@@ -118,7 +118,7 @@ def probe(
     print_note(f'written: {out}; for a plan: --link {out}; in a recipe: network = "{out}"')
 
 
-def _tell_address(certs: Path | None, address: str) -> None:
+def _print_join_command(certs: Path | None, address: str) -> None:
     if certs is None:
         command = gossamer_command("probe", "--join", address, "--index", "1") + " (or 2, 3, ...)"
     else:
@@ -140,8 +140,8 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
     latencies = [[parse_duration(f"{1e3 * s:.3g}ms") for s in row] for row in measured.latencies]
     network = network_of_pairs(rates, latencies)
     table = network.model_dump(exclude_unset=True, exclude_none=True, context=WITH_UNITS)
-    places = "".join(f"# worker {i}: {a}\n" for i, a in enumerate(measured.addresses))
-    text = f"# Measured by `gossamer probe`, each pair by itself.\n{places}\n"
+    addresses = "".join(f"# worker {i}: {a}\n" for i, a in enumerate(measured.addresses))
+    text = f"# Measured by `gossamer probe`, each pair by itself.\n{addresses}\n"
     write_file(out, text + tomli_w.dumps({"network": table}))
 
 
@@ -158,7 +158,7 @@ def _as_json(measured: MeasuredLinks, out: Path) -> dict[str, Any]:
 def _table(measured: MeasuredLinks) -> Table:
     from gossamer.report.tables import plain_table
 
-    places = [str(place) for place in range(len(measured.addresses))]
+    indices = [str(index) for index in range(len(measured.addresses))]
     rows = []
     for i, (rates, latencies) in enumerate(zip(measured.rates, measured.latencies, strict=True)):
         cells = [
@@ -166,4 +166,4 @@ def _table(measured: MeasuredLinks) -> Table:
             for j, (rate, latency) in enumerate(zip(rates, latencies, strict=True))
         ]
         rows.append([str(i), *cells])
-    return plain_table("Mbit/s (latency in ms) from row to column", ["worker", *places], rows)
+    return plain_table("Mbit/s (latency in ms) from row to column", ["worker", *indices], rows)

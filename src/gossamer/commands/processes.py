@@ -153,14 +153,14 @@ def coordinator(
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
 
-    def tell_address(address: str) -> None:
+    def print_address(address: str) -> None:
         print_note(f"coordinator at {address}")
         if recipe is not None:
             print_note(f"a worker joins with: {_worker_command(recipe, address, changes, certs)}")
 
-    tell = partial(_tell, name)
+    listener = partial(_print_coordinator_event, name)
     serving = partial(
-        serve, settings, credentials=credentials, listener=tell, on_start=tell_address
+        serve, settings, credentials=credentials, listener=listener, on_start=print_address
     )
 
     async def work() -> Any:
@@ -175,7 +175,7 @@ def coordinator(
 
 
 def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
-    """Say how a coordinator's run has ended. Raises `Interrupted` or `RunFailed` if not well."""
+    """Print how a coordinator's run ended. Raises `Interrupted` or `RunFailed` unless well."""
     if status.phase != "ended":
         but = " without --begin-again" if begin_again else ""
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
@@ -194,11 +194,11 @@ def _coordinated(
     rounds: int | None,
     changes: list[str],
 ) -> tuple[Recipe, dict[str, Any]]:
-    """Return the settings and the configuration of a recipe's run, or of one of own loops."""
+    """Return the settings and the configuration of a recipe's run, or of users' loops."""
     from gossamer.deployment import job_of
 
     if recipe is None:
-        return _of_own_loops(method, workers, rounds, changes)
+        return _of_user_loops(method, workers, rounds, changes)
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     loaded = load_cluster_recipe(recipe, changes)
@@ -207,7 +207,7 @@ def _coordinated(
     return loaded, job_of(loaded).configuration
 
 
-def _tell(name: Callable[[int], str], kind: str, fields: dict[str, Any]) -> None:
+def _print_coordinator_event(name: Callable[[int], str], kind: str, fields: dict[str, Any]) -> None:
     """Print an event of a coordinator."""
     if fields.get("start") != "wait":  # which says only that nothing is decided yet
         print_event(kind, fields, name=name)
@@ -227,10 +227,10 @@ def _worker_command(
     return gossamer_command("worker", recipe, "--join", joined, *options)
 
 
-def _of_own_loops(
+def _of_user_loops(
     method: str | None, workers: int | None, rounds: int | None, changes: list[str]
 ) -> tuple[Recipe, dict[str, Any]]:
-    """Settings and configuration of a run whose training is not Gossamer's."""
+    """Return the settings and the configuration of a run of users' own training loops."""
     if method is None or workers is None or rounds is None:
         raise ConfigError(
             "give a RECIPE, or --method, --workers and --rounds for programs that join by "
@@ -300,12 +300,12 @@ def worker(
         link,
         folder=out,
         worker=index,
-        events=teller(tied=tied),
+        events=event_sink(tied=tied),
         digests=False,
         journal=not tied,
     )
     if (note := auto_note(loaded.train.device)) is not None:
-        teller(tied=tied)("device", {"message": note})
+        event_sink(tied=tied)("device", {"message": note})
     run_process(process, link.coordinator, tied=tied, json=json)
 
 
@@ -379,11 +379,13 @@ def _check_writable(folder: Path) -> None:
     Raises `ConfigError`. Nothing is made: the process may be refused, and should leave nothing.
     """
     refuse_url(folder)
-    there = next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
-    if not there.is_dir():
-        raise ConfigError(f"--out {str(folder)!r}: {str(there)!r} is a file; give a folder")
-    if not os.access(there, os.W_OK | os.X_OK):
-        raise ConfigError(f"--out {str(folder)!r}: no permission to write to {str(there)!r}")
+    existing = next(
+        path for path in (folder.absolute(), *folder.absolute().parents) if path.exists()
+    )
+    if not existing.is_dir():
+        raise ConfigError(f"--out {str(folder)!r}: {str(existing)!r} is a file; give a folder")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        raise ConfigError(f"--out {str(folder)!r}: no permission to write to {str(existing)!r}")
 
 
 def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -> None:
@@ -399,15 +401,15 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
         return
     except (Interrupted, RunFailed) as error:
         if process.summary is not None:  # spoilt, and written all the same
-            _tell_end(process, process.summary, tied=tied, json=json)
+            _report_result(process, process.summary, tied=tied, json=json)
         if process.hangs():  # Python would wait for that thread at its exit
             print_note(f"{error}; its step has not ended")
             os._exit(130 if isinstance(error, Interrupted) else 3)
         raise
-    _tell_end(process, summary, tied=tied, json=json)
+    _report_result(process, summary, tied=tied, json=json)
 
 
-def _tell_end(process: Process, summary: dict[str, Any], *, tied: bool, json: bool) -> None:
+def _report_result(process: Process, summary: dict[str, Any], *, tied: bool, json: bool) -> None:
     """Report that a process has written its results."""
     if tied:
         emit_to_launcher("end", summary)
@@ -450,8 +452,8 @@ def _wait_for_launcher(loop: asyncio.AbstractEventLoop, stop: Callable[[], None]
         loop.call_soon_threadsafe(stop)
 
 
-def teller(*, tied: bool) -> Events:
-    """Return what hears of a process's events: the launcher that has started it, or people."""
+def event_sink(*, tied: bool) -> Events:
+    """Return the sink of a process's events: its launcher if it is `tied`, else stderr."""
     return emit_to_launcher if tied else print_event
 
 
@@ -479,7 +481,7 @@ def _log_with_times() -> None:
 
 
 def load_cluster_recipe(path: Path, changes: list[str]) -> Recipe:
-    """A recipe, checked as one for the cluster world. Raises `ConfigError`."""
+    """Load a recipe, and check it for the cluster runtime. Raises `ConfigError`."""
     from gossamer.recipe.loading import load_recipe
     from gossamer.recipe.validation import prepare
 

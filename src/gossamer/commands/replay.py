@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from gossamer.replay.tapes import TapedPart
 
 MAY_CHANGE = ("seed", "task.*", "train.*", "method.*", "run.threads")
-OF_THE_COURSE = ("train.workers", "train.rounds")
+FIXED_BY_TAPE = ("train.workers", "train.rounds")
 
 
 def replay(
@@ -84,7 +84,7 @@ def replay(
                 f"the workers of {str(run)!r} had training loops of their own, which cannot be "
                 f"repeated; leave out the recipe and all options to see the events of the run"
             )
-        _tell_course(taped, json=json)
+        _print_events(taped, json=json)
         return
     kept = _recipe_of(run, recipe, parts)
     if without:
@@ -100,14 +100,14 @@ def replay(
     else:
         _show(summary)
     if summary["equal"] is False:
-        raise RunFailed(_why(summary))
+        raise RunFailed(_mismatch_message(summary))
 
 
 # ------------------------------------------------------------------------------------- the recipe
 
 
 def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Recipe:
-    """Return the run's recipe. Raises `ConfigError` where it, or its data, is another."""
+    """Return the run's recipe. Raises `ConfigError` if it or its data differ from the tapes'."""
     from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
     from gossamer.report.run_folder import RunFolder
@@ -127,11 +127,11 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
 
 
 def _changed(kept: Recipe, changes: list[str]) -> Recipe:
-    """Return the recipe of another run with the same course of events."""
+    """Return the recipe with changes that keep the recorded events valid."""
     from gossamer.recipe.loading import first_difference, with_changes
 
     asked = with_changes(kept, changes)
-    for key in OF_THE_COURSE:
+    for key in FIXED_BY_TAPE:
         if any(change.partition("=")[0].strip() == key for change in changes):
             raise ConfigError(f"{key} cannot change in a replay; --until N stops it after N rounds")
     difference = first_difference(kept, asked, ignore=MAY_CHANGE)
@@ -176,7 +176,7 @@ def _replay(
     rounds = max(outcome.completed for outcome in outcomes)
     vectors = [outcome.vectors for outcome in outcomes if outcome.completed == rounds]
     measured = measure_replicas(engine, vectors, recipe.measure)
-    workers = [_told(run, outcome, is_same=is_same) for outcome in outcomes]
+    workers = [_worker_result(run, outcome, is_same=is_same) for outcome in outcomes]
     summary = {
         "run": str(run),
         "method": recipe.method.name,
@@ -195,23 +195,23 @@ def _replay(
     return summary
 
 
-def _told(run: Path, outcome: ReplayedWorker, *, is_same: bool) -> dict[str, Any]:
+def _worker_result(run: Path, outcome: ReplayedWorker, *, is_same: bool) -> dict[str, Any]:
     """Return the result of a worker, compared with that in the run."""
     from gossamer.measure.replicas import sha256_of
 
-    here, there = sha256_of(outcome.vectors[0][None]), _digest_in(run, outcome)
+    replayed, recorded = sha256_of(outcome.vectors[0][None]), _digest_in(run, outcome)
     return {
         "worker": outcome.worker,
         "rounds": outcome.completed,
-        "parameters_sha256": here,
-        "in_run": there,
-        "equal": (outcome.differs_at is None and there in (here, None)) if is_same else None,
+        "parameters_sha256": replayed,
+        "in_run": recorded,
+        "equal": (outcome.differs_at is None and recorded in (replayed, None)) if is_same else None,
         "differs_after_round": outcome.differs_at if is_same else None,
     }
 
 
 def _digest_in(run: Path, outcome: ReplayedWorker) -> str | None:
-    """Return the digest of what the run has left of a worker after these rounds."""
+    """Return the digest of the parameters that a worker saved in the run after these rounds."""
     from gossamer.cluster.export import read_vectors
     from gossamer.measure.replicas import sha256_of
 
@@ -254,16 +254,16 @@ def _verdict(row: dict[str, Any]) -> str:
     return f"no, from the boundary after {row['differs_after_round']} rounds on"
 
 
-def _why(summary: dict[str, Any]) -> str:
-    """Return the error of a replay with other bits."""
+def _mismatch_message(summary: dict[str, Any]) -> str:
+    """Return the error message for a replay whose parameters differ from the run's."""
     others = [str(row["worker"]) for row in summary["workers"] if not row["equal"]]
     reasons = "; ".join(summary["unlike"])
     advice = f"the machines differ: {reasons}" if reasons else "please report it, with this folder"
     return f"workers {', '.join(others)} do not end with the parameters of the run; {advice}"
 
 
-def _tell_course(taped: TapedRun, *, json: bool) -> None:
-    """Say what happened in a run whose training is not on its tapes."""
+def _print_events(taped: TapedRun, *, json: bool) -> None:
+    """Print the events of a run whose training cannot be replayed."""
     lines, faults = taped.happenings(), [fault.told for fault in taped.faults]
     if json:
         print_json({"course": lines, "faults": faults})
@@ -300,12 +300,14 @@ def _simulate(
         if not 1 <= number <= len(taped.faults):
             told = "; ".join(f"{n}: {fault.told}" for n, fault in enumerate(taped.faults, 1))
             raise ConfigError(f"--without {number}: the run had these faults: {told or 'none'}")
-    asked, faults = _changed(kept, changes), taped.without(without)
-    moments, timing = kept.faults.rejoin_moments, kept.timing
+    asked = _changed(kept, changes)
+    faults = taped.without(without)
+    moments = kept.faults.rejoin_moments
+    timing = kept.timing
     if not kept.run.play:  # as fast as the machines were
         step_s = taped.round_s / kept.method.inner_steps
         timing = timing.model_copy(update={"step_time": step_s})
-    saved = job_of(kept).checkpoint_every  # where all are lost they go on from their own
+    saved = job_of(kept).checkpoint_every  # if all are lost, they resume from these
     every = saved if faults.has_crashes else None
     run = {"world": "sim", "play": False, "checkpoint_every": every}
     recipe = asked.model_copy(

@@ -1,4 +1,4 @@
-"""`gossamer report`."""
+"""`gossamer report`: a table, a page and pictures of runs."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def report(
         except (OSError, ConfigError) as error:
             if is_asked_for:
                 raise
-            print_note(f"no page: {error}; name another file with --out")  # of another's run
+            print_note(f"no page: {error}; name another file with --out")  # another user's run
             written = []
     rows = [record.row for record in records]
     if json:
@@ -132,7 +132,7 @@ def _page(records: Sequence[Record], out: Path | None, runs: Sequence[Path]) -> 
 
 
 def picture_of(records: Sequence[Record], kind: Kind) -> bytes:
-    """Return the loss over time as an image, under what it shows."""
+    """Return the loss over time as an image, with the finding as its title."""
     from gossamer.report.outcomes import plain_words
     from gossamer.report.plots import Loss, loss_curves, over_time, picture
     from gossamer.report.records import table_rows

@@ -1,4 +1,4 @@
-"""`gossamer status`, and how commands reach the coordinator of a run that goes on."""
+"""`gossamer status`, and how commands reach the coordinator of an active run."""
 
 from __future__ import annotations
 
@@ -68,11 +68,11 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
 
 
 def _headlines(answer: dict[str, Any]) -> list[str]:
-    place = f"run {answer['run_id'][:8]} ({answer['phase']})"
+    headline = f"run {answer['run_id'][:8]} ({answer['phase']})"
     if answer["round"] >= 0:
         members = ", ".join(str(worker) for worker in answer["members"])
-        place += f": round {answer['round']} of {answer['num_rounds']}, with workers {members}"
-    return [place, *([f"waits: {answer['note']}"] if answer["note"] else [])]
+        headline += f": round {answer['round']} of {answer['num_rounds']}, with workers {members}"
+    return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]
 
 
 def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]) -> T:

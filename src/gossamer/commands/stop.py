@@ -1,4 +1,4 @@
-"""`gossamer stop` and `gossamer drain`: processes that end in order."""
+"""`gossamer stop` and `gossamer drain`: end a run, or one worker, after a checkpoint."""
 
 from __future__ import annotations
 

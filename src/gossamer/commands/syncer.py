@@ -16,9 +16,9 @@ from gossamer.commands.processes import (
     RateOption,
     TiedOption,
     connection_of,
+    event_sink,
     prepare_process,
     run_process,
-    teller,
 )
 
 
@@ -71,6 +71,6 @@ def syncer(
         rate=rate,
     )
     process = SyncerProcess(
-        job_of(loaded), link, folder=out, index=index or 0, events=teller(tied=tied)
+        job_of(loaded), link, folder=out, index=index or 0, events=event_sink(tied=tied)
     )
     run_process(process, link.coordinator, tied=tied, json=json)

@@ -96,7 +96,7 @@ def topology(
 
 
 def _parameters(name: str, settings: list[str], edges: Path | None) -> dict[str, Any]:
-    """The graph's own settings, from `--set` and `--edges`."""
+    """Return the graph's own settings, from `--set` and `--edges`."""
     from gossamer.recipe.overrides import apply_overrides
 
     parameters = apply_overrides({}, settings)
@@ -134,7 +134,7 @@ def _read_edges(path: Path) -> list[list[int]]:
 
 
 def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]:
-    """Return all figures, by name."""
+    """Return the mixing figures of a graph by name."""
     import dataclasses
 
     from gossamer.methods import GASLoC

@@ -1,4 +1,4 @@
-"""`gossamer train`."""
+"""`gossamer train`: simulate one recipe, or resume its run."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def resumed_recipe(
     *,
     may_change: Sequence[str] = RESUMABLE_CHANGES,
 ) -> Recipe:
-    """The recipe of a run that is to go on. Raises `ConfigError` where it would be another run."""
+    """Return the recipe of a resumed run. Raises `ConfigError` if it would be another run."""
     from gossamer.recipe.loading import first_difference, load_recipe, with_changes
 
     kept = folder.recipe()
@@ -168,10 +168,10 @@ def resumed_recipe(
 
 
 def with_other_end(kept: Recipe, asked: Recipe) -> Recipe:
-    """Return the recipe with which a run goes on to another number of rounds than it was begun for.
+    """Return the recipe of a run that is resumed with another number of rounds.
 
-    The learning rate keeps its schedule: what was trained so far would else have been trained
-    otherwise. Raises `ConfigError` where the number of rounds decides more than the end.
+    The learning rate keeps its schedule: another one would not match the rounds that are
+    done. Raises `ConfigError` where the number of rounds decides more than the end.
     """
     train = asked.train
     if train.rounds == kept.train.rounds:
@@ -188,7 +188,7 @@ def with_other_end(kept: Recipe, asked: Recipe) -> Recipe:
 
 
 def check_end(recipe: Recipe, num_done: int) -> None:
-    """Raise `ConfigError` where a run is to end before the checkpoint that it goes on from."""
+    """Raise `ConfigError` where a run is to end before the checkpoint that it resumes from."""
     if recipe.train.rounds < num_done:
         raise ConfigError(
             f"train.rounds = {recipe.train.rounds}, and {num_done} rounds are done; "

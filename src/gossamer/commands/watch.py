@@ -1,4 +1,4 @@
-"""`gossamer watch`."""
+"""`gossamer watch`: a live page of a run."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def watch(
     with server:
         if json:
             print_json({"schema_version": SCHEMA_VERSION, "url": server.url})
-            sys.stdout.flush()  # whoever reads it needs it now, and the server goes on
+            sys.stdout.flush()  # whoever reads it needs it now, and the server continues
         print_note(f"{server.url}\n(only on this machine; Ctrl-C ends the page, not the run)")
         if browser:
             webbrowser.open(server.url)
@@ -68,7 +68,7 @@ def watch(
 
 
 def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
-    """Return what gives the newest page of runs in folders, or of one at an address."""
+    """Return a function that makes the current page of runs in folders, or at an address."""
     from gossamer.report.followed import FollowedRun
     from gossamer.report.page import Page
     from gossamer.report.records import read_records

@@ -1,4 +1,4 @@
-"""Tables with a simulated run for each cell, in several processes, beside published values."""
+"""Computes the cells of a table in several processes, and prints them with published values."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def run_cells(run: Callable[[T], R], cells: Sequence[T], *, jobs: int, label: st
 
 
 def _begin_process() -> None:
-    """Compute with one thread in this process, as there is a process for each core.
+    """Limit this pool process to one thread, as there is a process for each core.
 
     The threads of the process that it was forked from do not exist here: torch would wait for them
     for ever.
@@ -113,7 +113,8 @@ def _visible_cores() -> int:
 def share_cores() -> None:
     """Keep torch's threads from delaying each other. Call this before its import.
 
-    It has one for each core that it sees, also in a container with fewer. And they spin while they
+    Torch has one for each core that it sees, also in a container with fewer. And they spin while
+    they
     wait: beside one busy program on two cores, a small model then trains fifteen times slower.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

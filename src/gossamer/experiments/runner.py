@@ -1,6 +1,6 @@
 """The runs of a comparison: in turn, side by side in processes, or on the nodes of a Ray cluster.
 
-All three carry out a run by `run_entry`, and leave the same files.
+All three simulate a run with `run_entry`, and leave the same files.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ from gossamer.utils.shell import print_note
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 Where = Literal["local", "ray"]
-_LOOK_S = 0.5  # between two looks whether to stop
+_POLL_S = 0.5  # between two checks of the stop flag
 _MESSAGE_MAX = 600  # characters, of up to six bytes each as JSON
 
 
 @dataclass(frozen=True)
 class Runner:
-    """Carries out the runs of comparisons.
+    """Simulates the runs of comparisons.
 
     Args:
         jobs: runs at a time on this machine.
         where: "ray": as many at a time as the cluster has room for.
-        stop: ends all of them; what they had is kept.
-        again: the command that goes on after that.
+        stop: stops all runs, which save their state.
+        again: the command that resumes them.
     """
 
     jobs: int
@@ -61,7 +61,7 @@ class Runner:
     again: str
 
     def run(self, comparison: Comparison) -> None:
-        """Carry out the runs that are left.
+        """Simulate the runs that are left.
 
         A run that fails is recorded in its folder and does not keep the others from running. Raises
         `Interrupted` where the runs were stopped, `RunFailed` where a process was killed, and
@@ -82,7 +82,7 @@ class Runner:
             raise refusal
 
     def _in_turn(self, comparison: Comparison, left: list[ComparedRun]) -> ConfigError | None:
-        """Carry out one run after the other, and return why one was refused."""
+        """Simulate one run after the other, and return why one was refused."""
         refusal = None
         with Display(len(left)) as display:
             for entry in left:
@@ -99,9 +99,9 @@ class Runner:
         return refusal
 
     def _in_processes(self, comparison: Comparison, left: list[ComparedRun]) -> ConfigError | None:
-        """Carry out the runs in processes, and return why one was refused.
+        """Simulate the runs in a pool of processes, and return why one was refused.
 
-        The processes stay for several runs, as torch takes seconds.
+        The processes stay for several runs, as importing torch takes seconds.
         """
         context = multiprocessing.get_context("spawn")
         halt, num_processes = context.Event(), min(self.jobs, len(left))
@@ -126,7 +126,7 @@ class Runner:
                         future = pool.submit(_run_in_process, comparison.path, entry, self.again)
                         running[future] = entry
                 while running:
-                    done, _ = wait(running, timeout=_LOOK_S, return_when=FIRST_COMPLETED)
+                    done, _ = wait(running, timeout=_POLL_S, return_when=FIRST_COMPLETED)
                     news.show(display)
                     for future in done:
                         entry = running.pop(future)
@@ -138,7 +138,7 @@ class Runner:
                             failure = failure or error
                         elif future.result():
                             num_done += 1
-                            display.say(_result_of(comparison, entry, num_done, len(left)))
+                            display.say(_result_line(comparison, entry, num_done, len(left)))
                     if (self.stop.requested or failure) and not halt.is_set():
                         halt.set()  # they save what they have
                         running = {f: entry for f, entry in running.items() if not f.cancel()}
@@ -158,7 +158,7 @@ class Runner:
         return refusal
 
     def _on_ray(self, comparison: Comparison, left: list[ComparedRun]) -> None:
-        """Carry out each run as a task, which Ray begins again where its node is lost."""
+        """Simulate each run as a task, which Ray restarts if its node is lost."""
         from gossamer.launch.ray_backend import gpus_for, ray_cluster
 
         with ray_cluster() as ray:
@@ -176,9 +176,9 @@ class Runner:
                 )
                 waiting[reference] = entry
             num_done = 0
-            said: set[str | None] = {None}
+            printed: set[str | None] = {None}
             while waiting and not self.stop.requested:
-                for reference in ray.wait(list(waiting), timeout=_LOOK_S)[0]:
+                for reference in ray.wait(list(waiting), timeout=_POLL_S)[0]:
                     entry = waiting.pop(reference)
                     try:
                         files, note = ray.get(reference)
@@ -187,12 +187,12 @@ class Runner:
                         raise RunFailed(
                             f"{entry.name}: {cause}; continue with: {self.again}"
                         ) from None
-                    if note not in said:
-                        said.add(note)
+                    if note not in printed:
+                        printed.add(note)
                         print_note(note)
-                    _put(comparison.folder_of(entry), files)
+                    _write_files(comparison.folder_of(entry), files)
                     num_done += 1
-                    print_note(_result_of(comparison, entry, num_done, len(left)))
+                    print_note(_result_line(comparison, entry, num_done, len(left)))
         self._raise_if_stopped(comparison)
 
     def _raise_if_stopped(self, comparison: Comparison) -> None:
@@ -202,8 +202,8 @@ class Runner:
             raise error
 
 
-def _result_of(comparison: Comparison, entry: ComparedRun, done: int, total: int) -> str:
-    """Return what to tell of a run that has ended."""
+def _result_line(comparison: Comparison, entry: ComparedRun, done: int, total: int) -> str:
+    """Return the progress line of a run that has ended."""
     run = comparison.folder_of(entry)
     loss = run.summary().get("eval_loss") if run.is_finished else None
     result = "failed" if run.has_failed else "done" if loss is None else f"eval loss {loss:.4f}"
@@ -218,31 +218,31 @@ class ProgressReader:
         self._shown: dict[str, RunProgress] = {}
 
     def show(self, display: Display) -> None:
-        """Show what has come since the last call."""
+        """Show the progress messages that have arrived since the last call."""
         for reader in self._readers:
             while reader.poll():
-                told = json.loads(reader.recv_bytes())
-                if (message := told.get("message")) is not None:
+                message_fields = json.loads(reader.recv_bytes())
+                if (message := message_fields.get("message")) is not None:
                     display.say_once(message)
                     continue
-                if (label := told["label"]) not in self._shown:
+                if (label := message_fields["label"]) not in self._shown:
                     self._shown[label] = display.run(label)
                 run = self._shown[label]
-                run.steps = told["steps"]
-                run.total_steps = told["total"]
-                run.latest = told["latest"]
-                display.finish(run) if told["is_over"] else display.show(run)
+                run.steps = message_fields["steps"]
+                run.total_steps = message_fields["total"]
+                run.latest = message_fields["latest"]
+                display.finish(run) if message_fields["is_over"] else display.show(run)
 
 
 class Relay(Display):
-    """The display of a process whose news another one shows."""
+    """The display of a pool process, which sends its progress to the parent's `ProgressReader`."""
 
     def __init__(self, news: Connection) -> None:
         super().__init__(1, Console(quiet=True))
         self._news = news
 
     def show(self, run: RunProgress, *, at_end: bool = False) -> None:
-        self._tell(
+        self._send(
             label=run.label,
             steps=run.steps,
             total=run.total_steps,
@@ -251,12 +251,12 @@ class Relay(Display):
         )
 
     def say(self, message: str) -> None:
-        self._tell(message=message[:_MESSAGE_MAX])
+        self._send(message=message[:_MESSAGE_MAX])
 
-    def _tell(self, **told: Any) -> None:
+    def _send(self, **message_fields: Any) -> None:
         # Nobody reads any more where another run's error ends the command: this one must not wait.
         if select.select([], [self._news], [], 0)[1]:  # there is room for 4 KB
-            self._news.send_bytes(json.dumps(told).encode())
+            self._news.send_bytes(json.dumps(message_fields).encode())
 
 
 def _prepared(recipe: Recipe, *, is_plan: bool) -> Prepared:
@@ -290,7 +290,7 @@ def run_entry(
     stop: StopFlag,
     again: str,
 ) -> None:
-    """Carry out one run, from its newest checkpoint where it has one.
+    """Simulate one run, from its newest checkpoint where it has one.
 
     An error that it would end with again is recorded in its folder. Raises `ConfigError` for what
     shows to be wrong only now, and `Interrupted` where it was stopped.
@@ -316,7 +316,7 @@ def _run(
 
 
 class _Halt(StopFlag):
-    """The flag of a process: the one that started it raises it."""
+    """The stop flag of a pool process, which its parent sets."""
 
     def __init__(self, event: Event) -> None:
         super().__init__()
@@ -342,7 +342,7 @@ def _begin_process(event: Event, writers: list[Connection], taken: Synchronized[
 
 
 def _run_in_process(path: Path, entry: ComparedRun, again: str) -> bool:
-    """Carry out a run of the comparison at `path`; returns whether it has ended."""
+    """Simulate a run of the comparison at `path`; returns whether it has ended."""
     if _halt.requested:  # the pool hands out one run more than it has processes
         return False
     with suppress(Interrupted), Relay(_news) as display:
@@ -356,14 +356,14 @@ def _run_in_process(path: Path, entry: ComparedRun, again: str) -> bool:
 def run_remotely(
     name: str, recipe: str, is_plan: bool = False
 ) -> tuple[dict[str, bytes], str | None]:
-    """Carry out a recipe on a node that does not have the comparison's folder.
+    """Simulate a recipe on a node that does not have the comparison's folder.
 
     Returns the files of the run by their paths in its folder, and the line that says which device
     "auto" took on that node.
     """
     plan = _prepared(build_recipe(tomllib.loads(recipe), base=Path.cwd()), is_plan=is_plan)
-    with tempfile.TemporaryDirectory(prefix="gossamer-") as place:
-        folder = RunFolder.create(Path(place) / "run", plan.recipe)
+    with tempfile.TemporaryDirectory(prefix="gossamer-") as scratch:
+        folder = RunFolder.create(Path(scratch) / "run", plan.recipe)
         with Display(1, Console(quiet=True)) as display:
             _run(plan, folder, name, display, StopFlag())
         files = (path for path in sorted(folder.path.rglob("*")) if path.is_file())
@@ -371,9 +371,9 @@ def run_remotely(
     return contents, device_note(plan.recipe)
 
 
-def _put(folder: RunFolder, files: dict[str, Any]) -> None:
-    """Write the files of a run that was carried out elsewhere; all of them appear at once."""
-    with written_atomically(folder.path) as aside:
+def _write_files(folder: RunFolder, files: dict[str, Any]) -> None:
+    """Write the files of a run that was run elsewhere; all of them appear at once."""
+    with written_atomically(folder.path) as temporary:
         for name, content in files.items():
-            (aside / name).parent.mkdir(parents=True, exist_ok=True)
-            (aside / name).write_bytes(content)
+            (temporary / name).parent.mkdir(parents=True, exist_ok=True)
+            (temporary / name).write_bytes(content)

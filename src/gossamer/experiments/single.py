@@ -31,7 +31,7 @@ from gossamer.utils.signals import handling_signals
 
 
 def check_simulated(recipe: Recipe, instead: str) -> None:
-    """Refuse a recipe of the cluster world where only the simulator is meant.
+    """Refuse a recipe of the cluster runtime where only the simulator is meant.
 
     Prints a note of the settings that a simulation ignores.
     """
@@ -56,7 +56,7 @@ def run_simulation(
 ) -> dict[str, Any]:
     """Run, write the results into `folder` and return the summary.
 
-    An error leaves with notes: where the files are and which command goes on or runs it again. A
+    Errors get notes: where the files are, and which command resumes or repeats the run. A
     run that is refused after all leaves no folder.
     """
     progress = display.run(label, device_note(prepared.recipe))
@@ -74,13 +74,13 @@ def run_simulation(
         if resume is None and not folder.events("round"):
             folder.discard()
         else:  # such as a task's batch that is unlike those before
-            error.add_note(f"files: {folder.path}; {_how_to_go_on(folder, resume_command)}")
+            error.add_note(f"files: {folder.path}; {_resume_advice(folder, resume_command)}")
         raise
     except Interrupted as error:
-        error.add_note(_how_to_go_on(folder, resume_command))
+        error.add_note(_resume_advice(folder, resume_command))
         raise
     except KeyboardInterrupt:
-        display.say(f"aborted; {_how_to_go_on(folder, resume_command)}")
+        display.say(f"aborted; {_resume_advice(folder, resume_command)}")
         raise
     except GossamerError as error:
         folder.record("failed", {"reason": str(error)})
@@ -89,7 +89,7 @@ def run_simulation(
         error.add_note(f"again from the start: {again}")
         raise
     except OSError as error:
-        error.add_note(f"files: {folder.path}; {_how_to_go_on(folder, resume_command)}")
+        error.add_note(f"files: {folder.path}; {_resume_advice(folder, resume_command)}")
         raise
     finally:
         display.finish(progress)
@@ -103,7 +103,7 @@ def device_note(recipe: Recipe) -> str | None:
     return None if note is None else f"training on {note}"
 
 
-def _how_to_go_on(folder: RunFolder, command: str | None) -> str:
+def _resume_advice(folder: RunFolder, command: str | None) -> str:
     if folder.latest_checkpoint() is None:
         return f"no checkpoint was saved in {folder.path}"
     return f"continue with: {command or gossamer_command('train', '--resume', folder.path)}"
@@ -111,16 +111,16 @@ def _how_to_go_on(folder: RunFolder, command: str | None) -> str:
 
 def check_room(recipe: Recipe, layout: ParameterLayout, *, num_devices: int = 1) -> None:
     """Raise `ConfigError` where all replicas of a run on this machine take more than there is."""
-    places = count_peers(recipe.method, recipe.train.workers, recipe.faults)
+    num_peers = count_peers(recipe.method, recipe.train.workers, recipe.faults)
     device = find_device(recipe.train.device)
     if recipe.run.world == "cluster" and device.type != "cpu":
-        places -= recipe.method.num_syncers  # their processes use host memory
+        num_peers -= recipe.method.num_syncers  # their processes use host memory
     plan_memory(
         layout,
         training_of(recipe.method, recipe.train),
         device,
         method=recipe.method,
-        num_replicas=-(-places // num_devices),
+        num_replicas=-(-num_peers // num_devices),
     ).check()
 
 
@@ -132,9 +132,9 @@ def simulate_prepared(
     checkpoint_dir: Path | None = None,
     resume: Path | None = None,
 ) -> SimulationResult:
-    """The simulator's run of a recipe.
+    """Run a prepared recipe in the simulator.
 
-    Whatever the user's own method or task raises is a `RunFailed`, with the place in their code.
+    Whatever the user's own method or task raises is a `RunFailed`, with the line in their code.
     """
     recipe = prepared.recipe
     if recipe.run.threads is not None:
@@ -153,16 +153,16 @@ def simulate_prepared(
     except (GossamerError, OSError):
         raise
     except Exception as error:
-        raise _failure_of_own_code(error) from error
+        raise _failure_of_user_code(error) from error
 
 
-def _failure_of_own_code(error: Exception) -> RunFailed:
+def _failure_of_user_code(error: Exception) -> RunFailed:
     """Return the failure of a run for an error that is not Gossamer's, with where it came from."""
     frames = traceback.extract_tb(error.__traceback__)
     others = str(Path(__file__).parents[1]), sys.base_prefix, sysconfig.get_path("purelib")
     own = [number for number, f in enumerate(frames) if not f.filename.startswith(others)]
-    place = frames[own[0] if own else -1]
-    failure = RunFailed(f"{type(error).__name__}: {error} ({place.filename}:{place.lineno})")
+    origin = frames[own[0] if own else -1]
+    failure = RunFailed(f"{type(error).__name__}: {error} ({origin.filename}:{origin.lineno})")
     shown = frames[own[0] :] if own else frames
     failure.add_note("".join(traceback.format_list(shown)).rstrip())
     return failure
@@ -170,7 +170,7 @@ def _failure_of_own_code(error: Exception) -> RunFailed:
 
 @contextmanager
 def stopping_on_signals() -> Iterator[StopFlag]:
-    """Give a flag that the first signal to stop raises; the second Ctrl-C aborts at once."""
+    """Yield a stop flag that the first signal sets; the second Ctrl-C aborts at once."""
     flag = StopFlag()
 
     def stop() -> None:

@@ -1,8 +1,8 @@
-"""Settings that are tuned for each method before all are compared: `--tune` of `gossamer compare`.
+"""Tunes settings for each method before all are compared: `gossamer compare --tune`.
 
 The tries of a method come in groups of four. The first are spread over the ranges; those of the
 next groups are chosen by Optuna (the extra `tune`) from the losses of all before. So the choice
-does not depend on how many runs go on at a time, nor on whether the comparison was stopped.
+does not depend on how many runs are active at a time, nor on whether the comparison was stopped.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class TunedRange:
 
 
 def tune(comparison: Comparison, runner: Runner) -> None:
-    """Carry out the tries that a comparison asks for, and plan its runs with the best of them.
+    """Run the tries that a comparison asks for, and plan its runs with the best of them.
 
     The tries are in its folder `tries`, which is a comparison itself.
     """

@@ -1,4 +1,4 @@
-"""The line that tells a user of an old name what it is called now."""
+"""Notices that give the user of an old name its present one."""
 
 from __future__ import annotations
 

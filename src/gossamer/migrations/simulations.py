@@ -19,7 +19,7 @@ def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict
     """Return the document of a checkpoint of schema 1 in the layout of schema 4.
 
     Args:
-        header: of the run that is to go on from it.
+        header: of the run that is to resume from it.
     """
     begun, later = document["begun"], document["later"]
     # It was part of the settings of runs with syncers, and now is of those with crashes.
@@ -36,7 +36,7 @@ def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict
             "flying": _flows(begun["flying"]),
         },
         "places": places,
-        "letters": [],  # those under way were given up at each checkpoint
+        "letters": [],  # those under way were dropped at each checkpoint
         "later": {name: _flows(entries) for name, entries in later.items()},
         "observed": {"cuts": [], "losses": [], "records": []},
     }
@@ -45,7 +45,7 @@ def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict
 def upgrade_place(
     document: dict[str, Any], place: dict[str, Any], tensors: dict[str, Tensor]
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return a place of an upgraded document, and the tensors of its file, in today's layout."""
+    """Return a process's entry in an upgraded document, and its tensors, in today's layout."""
     if place["syncer"]:
         return place, {f"state.{name}": tensor for name, tensor in tensors.items()}
     if place["state"] is None:
@@ -83,7 +83,7 @@ def _membership(document: dict[str, Any], places: dict[str, dict[str, Any]]) -> 
     """Return a coordinator's state. The first release simulated none, and kept only the members."""
     index, log = document["round"], document["begun"]["members"]
     absent = {int(worker) for worker in document["begun"]["absent"]}
-    seats = [_seat(int(p), saved["syncer"], index) for p, saved in places.items()]
+    seats = [_member_record(int(p), saved["syncer"], index) for p, saved in places.items()]
     for worker in absent:
         seats[worker] |= {"phase": "lost", "cause": "crash", "reason": "crashed", "entry": None}
     return {
@@ -98,7 +98,7 @@ def _membership(document: dict[str, Any], places: dict[str, dict[str, Any]]) -> 
     }
 
 
-def _seat(place: int, is_syncer: bool, index: int) -> dict[str, Any]:
+def _member_record(place: int, is_syncer: bool, index: int) -> dict[str, Any]:
     role = "syncer" if is_syncer else "worker"
     return {
         "worker": place,

@@ -47,7 +47,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The answer to a question.
+    """The recommendation for a `Question`.
 
     Args:
         best: the recommended method; None where no method's published loss is accepted.
@@ -150,7 +150,7 @@ def decide(
     estimates: Sequence[RunEstimate],
     estimate_at: Callable[[Asked], Result] = estimate_or_reason,
 ) -> Decision:
-    """Return the answer. The changes are looked for among the estimated methods.
+    """Return the recommendation, and where another of the estimated methods is better.
 
     Args:
         estimate_at: gives the estimate for a method and one of `factors_to_estimate`.
@@ -200,7 +200,7 @@ def _changes(
         return _answer(found, alone_s)
 
     def with_steps(factor: float) -> str | None:
-        """Use that twice the steps in a round cost as much time as links of twice the rate."""
+        """Return the answer for other steps: doubling them saves as much as doubling the rate."""
         steps = max(1, round(question.inner_steps * factor))
         found = best_of(question, [_with_steps(question, e, steps, times[e.method]) for e in known])
         return _answer(found, alone_s)

@@ -30,11 +30,11 @@ _FEW_STEPS = 2
 
 # Settings for sites of unequal speed, where a method has them.
 _SETTINGS: dict[str, dict[str, Any]] = {"gasloc": {"local_steps": "by_time"}}
-# They never send anything: one worker's optimizers, to compare others with.
+# Methods that never send anything: one worker's optimizers, to compare others with.
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
-# They communicate in every step, whatever a round is: a few steps show what many take.
+# Methods that communicate in every step: a few steps show what many take.
 _EACH_STEP = {"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"}
-# Their steps are calls of their own: a few long ones take as long as many short ones.
+# Methods that make their own steps: a few long ones take as long as many short ones.
 _OWN_STEPS = {"local_mixvr", "local_momentum", "slowcal_sgd", "fedac"}
 
 
@@ -43,9 +43,9 @@ class RoundCost:
     """One round of a run under way.
 
     Args:
-        time_s: that it takes.
-        train_s: of it that a site trains, mean over the sites.
-        tokens: that all sites train on.
+        time_s: its duration.
+        train_s: seconds in which a site trains, mean over the sites.
+        tokens: number that all sites train on.
         num_bytes: that a site sends, mean over the sites.
     """
 
@@ -67,7 +67,7 @@ class RunEstimate:
         num_bytes: that a site sends.
         cost: of all GPUs for that time; None without prices.
         memory: bytes of a site's replica: parameters, gradient, moments and the method's state.
-        fits: every site has so much.
+        fits: every site has that much memory.
         published: the published run that is nearest to its settings; None: there is none.
     """
 
@@ -147,9 +147,9 @@ def alone(question: Question, site: PlannedSite) -> Alone:
     work = FLOPS_PER_PARAMETER_AND_TOKEN * question.model().num_parameters * question.tokens
     time_s = work / site.flops_per_s
     if question.step_time is not None:  # measured, where the GPUs' table would be a guess
-        place = question.sites.index(site)
-        step_tokens = question.step_tokens * question.shares()[place]
-        time_s = question.tokens / step_tokens * question.step_times()[place]
+        index = question.sites.index(site)
+        step_tokens = question.step_tokens * question.shares()[index]
+        time_s = question.tokens / step_tokens * question.step_times()[index]
     time_s *= 1 + question.time_lost(site)
     memory = _memory(question, build_method("data_parallel", {}))
     fits = memory <= site.num_gpus * site.gpu.memory

@@ -34,7 +34,7 @@ class Published:
     source: str
 
     def covers(self, workers: int, inner_steps: int) -> bool:
-        """Return whether it had about as many workers and inner steps as these, or more."""
+        """Return whether this run had about as many workers and inner steps, or more."""
         return workers <= _ABOUT * self.workers and inner_steps <= _ABOUT * self.inner_steps
 
     def distance(self, parameters: float, workers: int, inner_steps: int) -> float:
@@ -51,7 +51,7 @@ class Published:
         )
 
     def as_json(self) -> dict[str, Any]:
-        """Return the fields, for machines."""
+        """Return the fields for JSON output."""
         return {
             "loss_increase": self.increase,
             "parameters": self.parameters,
@@ -64,7 +64,7 @@ class Published:
 def _by_loss(
     source: str, parameters: float, workers: int, inner_steps: int, baseline: float, **found: float
 ) -> list[Published]:
-    """Entries from validation losses and data parallel's."""
+    """Return entries from validation losses and data parallel's."""
     return [
         Published(method, parameters, workers, inner_steps, loss / baseline - 1, source)
         for method, loss in found.items()
@@ -74,7 +74,7 @@ def _by_loss(
 def _by_perplexity(
     workers: int, inner_steps: int, baseline: float, **found: float
 ) -> list[Published]:
-    """Entries of Factored Gossip DiLoCo's paper; its loss is the logarithm of the perplexity."""
+    """Return entries of Factored Gossip DiLoCo's paper, whose loss is the log perplexity."""
     losses = {name.replace("__", "-"): math.log(value) for name, value in found.items()}
     size = 1.5e9
     return _by_loss("2606.22768", size, workers, inner_steps, math.log(baseline), **losses)

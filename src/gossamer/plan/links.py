@@ -78,12 +78,12 @@ def network_of_pairs(rates: Matrix, latencies: Matrix | None = None) -> Network:
         rates: bytes per second from row to column.
         latencies: seconds one way; None: none.
     """
-    places = range(len(rates))
-    upload = [max(rates[i][j] for j in places if j != i) for i in places]
-    download = [max(rates[i][j] for i in places if j != i) for j in places]
+    sites = range(len(rates))
+    upload = [max(rates[i][j] for j in sites if j != i) for i in sites]
+    download = [max(rates[i][j] for i in sites if j != i) for j in sites]
     return Network(
         bandwidth=max(upload),
-        workers=tuple(WorkerLink(worker=i, upload=upload[i], download=download[i]) for i in places),
+        workers=tuple(WorkerLink(worker=i, upload=upload[i], download=download[i]) for i in sites),
         pairs=tuple(
             PairLink(
                 source=i,
@@ -92,8 +92,8 @@ def network_of_pairs(rates: Matrix, latencies: Matrix | None = None) -> Network:
                 both_ways=False,
                 latency=None if latencies is None else latencies[i][j],
             )
-            for i in places
-            for j in places
+            for i in sites
+            for j in sites
             if i != j
         ),
     )

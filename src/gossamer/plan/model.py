@@ -77,7 +77,7 @@ class PlannedModel:
 
     @property
     def layout(self) -> ParameterLayout:
-        """Return where each tensor lies."""
+        """Return the offset of each tensor in the flat vector."""
         return _layout(self.shape)
 
     def build(self) -> nn.Module:

@@ -24,7 +24,7 @@ _GPUS = re.compile(r"(?:([1-9]\d{0,6})x)?([A-Za-z][\w.-]*)")
 
 
 class PlannedSite(Settings):
-    """One place with GPUs that are joined by fast links: one worker of the run."""
+    """A site with GPUs that are connected by fast links: one worker of the run."""
 
     gpus: str = Field(description="number and type of its GPUs", examples=["8xH100"])
     name: str = Field("", description="name in the tables; left out: its GPUs")
@@ -68,18 +68,18 @@ class PlannedSite(Settings):
 
     @property
     def num_gpus(self) -> int:
-        """Return how many GPUs it has."""
+        """Return the number of the site's GPUs."""
         return self._parts()[0]
 
     @property
     def gpu(self) -> Gpu:
-        """Return one of its GPUs."""
+        """Return the performance and the memory of one of the site's GPUs."""
         known = GPUS.get(self._parts()[1], Gpu(0.0, 0.0))
         return Gpu(self.flops or known.flops, self.memory or known.memory)
 
     @property
     def flops_per_s(self) -> float:
-        """Return the operations per second that training gets out of all of them."""
+        """Return the operations per second that training gets out of all the site's GPUs."""
         return self.num_gpus * self.gpu.flops * self.share_of_peak
 
     def __str__(self) -> str:
@@ -147,7 +147,7 @@ class Question(Settings):
 
     @property
     def num_sites(self) -> int:
-        """Return M."""
+        """Return M, the number of sites."""
         return len(self.sites)
 
     def model(self) -> PlannedModel:

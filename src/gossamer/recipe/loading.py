@@ -89,7 +89,7 @@ class RunSettings(Settings):
 
 
 def parse_method(values: object) -> Method:
-    """A `Method` from a recipe's `[method]` table; a preset's settings are defaults under it."""
+    """Return the `Method` of a `[method]` table; a preset supplies defaults."""
     if isinstance(values, Method):
         return values
     table = _table(values, "method")
@@ -102,7 +102,7 @@ def parse_method(values: object) -> Method:
 
 
 def parse_task(values: object) -> TaskSettings:
-    """Task settings from a recipe's `[task]` table; the kind is chosen by its `name`."""
+    """Return the task settings of a recipe's `[task]` table; the kind is chosen by its `name`."""
     if isinstance(values, TaskSettings):
         return values
     table = _table(values, "task")
@@ -195,7 +195,7 @@ def find_recipe(path: Path) -> Path:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """A TOML file as a dict. Raises `ConfigError` naming the file, and the line where it fails."""
+    """Return a TOML file as a dict. Raises `ConfigError` with the file and the faulty line."""
     try:
         text = read_text(path)
     except FileNotFoundError:
@@ -209,13 +209,13 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        place, lines = re.search(r"at line (\d+)", str(error)), text.split("\n")
-        line = f": {lines[int(place[1]) - 1]!r}" if place else ""
+        position, lines = re.search(r"at line (\d+)", str(error)), text.split("\n")
+        line = f": {lines[int(position[1]) - 1]!r}" if position else ""
         raise ConfigError(f"{str(path)!r} is not valid TOML: {error}{line}") from None
 
 
 def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
-    """A recipe from nested tables. Raises `ConfigError` naming the dotted key at fault."""
+    """Return a recipe from nested tables. Raises `ConfigError` naming the dotted key at fault."""
     values = {name: _with_located_classes(table, base) for name, table in values.items()}
     if "network" in values:
         values["network"] = read_network(values["network"], base)
@@ -273,7 +273,7 @@ def _with_located_classes(table: Any, base: Path) -> Any:
 
 
 def recipe_tables(recipe: Recipe) -> dict[str, Any]:
-    """A recipe as nested tables that `build_recipe` reads back to an equal one."""
+    """Return a recipe as nested tables that `build_recipe` reads back to an equal one."""
     tables: dict[str, Any] = {
         "seed": recipe.seed,
         "task": recipe.task.model_dump(exclude_none=True),
@@ -291,7 +291,7 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
 
 
 def dump_recipe(recipe: Recipe) -> str:
-    """TOML of every setting, defaults included; loads back equal."""
+    """Return TOML with every setting, defaults included, which loads as an equal recipe."""
     note = "# Every setting of the run, as it was understood.\n\n"
     return note + tomli_w.dumps(recipe_tables(recipe))
 
@@ -348,7 +348,7 @@ def with_changes(recipe: Recipe, changes: Sequence[str], *, base: Path | None = 
 
 
 def first_difference(old: Recipe, new: Recipe, *, ignore: Sequence[str] = ()) -> str | None:
-    """The first dotted key in which two recipes differ, with both values; None where equal.
+    """Describe the first dotted key in which two recipes differ; None if they are equal.
 
     Keys that match one of the globs in `ignore` may differ.
     """
@@ -370,7 +370,7 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
 
 
 def _section(kind: type[S], values: dict[str, Any], name: str) -> S:
-    """`kind(**values)`, where an error names the dotted key. A list may be written a+b."""
+    """Return `kind(**values)`, with dotted keys in errors. A list may be written a+b."""
     for key, value in values.items():
         if isinstance(value, str) and key in kind.model_fields and _holds_list(kind, key):
             values = {**values, key: value.split("+")}
@@ -389,7 +389,7 @@ def _table(values: object, name: str) -> dict[str, Any]:
 
 
 def _refuse_unknown_keys(values: Mapping[str, Any]) -> None:
-    """Unknown keys of the top level and of the sections; deeper ones are pydantic's to find."""
+    """Refuse unknown keys at the top level and in sections; pydantic finds deeper ones."""
     known: dict[str, list[str]] = {"seed": []}
     known |= {name: list(kind.model_fields) for name, kind in _SECTIONS.items()}
     with contextlib.suppress(ConfigError):
@@ -419,7 +419,7 @@ def _name_in(values: Mapping[str, Any], section: str) -> str:
 
 
 def _unknown(key: str, siblings: Iterable[str], known: Mapping[str, Sequence[str]]) -> str:
-    """The refusal of an unknown key: the same name in another section, else the nearest sibling."""
+    """Return the error for an unknown key, with its namesake or nearest sibling as a hint."""
     section, dot, last = key.rpartition(".")
     homes = [name for name, keys in known.items() if last in keys]
     if homes:

@@ -10,7 +10,7 @@ from gossamer.errors import ConfigError
 
 
 def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
-    """`values` with each `key.key=value` set; tables on the way are made where missing."""
+    """Return `values` with each `key.key=value` set; missing tables are created."""
     result = {k: dict(v) if isinstance(v, dict) else v for k, v in values.items()}
     for text in overrides:
         dotted, equals, literal = text.partition("=")
@@ -30,7 +30,7 @@ def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[st
 
 
 def parse_value(text: str) -> Any:
-    """A TOML literal (number, boolean, quoted string, array, inline table), else a plain string."""
+    """Return the TOML number, boolean, string, array or inline table in `text`; else `text`."""
     try:
         parsed = tomllib.loads(f"value = {text}")
     except tomllib.TOMLDecodeError:

@@ -12,11 +12,11 @@ from gossamer.settings import Settings
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
 
-# Of a recipe's network, what holds between real machines too,
+# The keys of [network] that also apply between real machines.
 _REAL = {"network.deadline", "network.keepalive"}
-# what `run.play` plays between real processes,
+# The keys that `run.play` imitates between real processes.
 _PLAYED = {"network.bandwidth", "network.latency", "timing.step_time"}
-# and what goes wrong with it, where the rest says how fast it is.
+# The keys of [network] that inject faults; the others describe its speed.
 _FAULTS = {"network.failure_probability", "network.failure_unit", "network.corruption_probability"}
 # Of `[cluster]`, what a simulated coordinator uses too. Simulated workers load and compile nothing,
 # so their first step needs no time limit of its own.
@@ -34,9 +34,9 @@ _NEEDS = {
 
 
 def refuse_simulated(recipe: Recipe) -> None:
-    """Raise `ConfigError` where a recipe for the cluster world asks for what only a simulator does.
+    """Raise `ConfigError` if a recipe for a cluster asks for what only the simulator does.
 
-    How fast machines and links are may stand there: it is played, or `unplayed` tells of it.
+    Speeds of machines and links are allowed: `run.play` imitates them, or `unplayed` notes them.
     """
     if recipe.run.play and (named := [key for key in _machines(recipe) if key not in _PLAYED]):
         raise ConfigError(
@@ -65,7 +65,7 @@ def refuse_simulated(recipe: Recipe) -> None:
 
 
 def unplayed(recipe: Recipe) -> str | None:
-    """Return what to tell of modelled machines where real ones are used; None: nothing."""
+    """Return a note if a run on real machines ignores the recipe's speeds; or None."""
     named = [] if recipe.run.play else _machines(recipe)
     if not named:
         return None
@@ -76,7 +76,7 @@ def unplayed(recipe: Recipe) -> str | None:
 
 
 def unmeasured(recipe: Recipe) -> str | None:
-    """Return what to tell where processes are started one by one, and nobody measures; or None."""
+    """Return a note if processes are started one by one, and nobody evaluates; or None."""
     measure = recipe.measure
     if not (measure.samples or measure.workers or measure.every or recipe.run.track):
         return None

@@ -26,7 +26,7 @@ class Prepared:
     layout: ParameterLayout
 
     def arguments(self) -> dict[str, Any]:
-        """Return what `simulate` is given for it."""
+        """Return the arguments of `simulate` for this recipe."""
         recipe = self.recipe
         return {
             "method": recipe.method,
@@ -57,8 +57,8 @@ def prepare(recipe: Recipe) -> Prepared:
         layout = ParameterLayout.of(task.build())
     recipe.method.validate_for(layout, workers)
     recipe.measure.validate_for(task)
-    places = count_peers(recipe.method, workers, recipe.faults)
-    recipe.network.validate_for(places)
+    num_peers = count_peers(recipe.method, workers, recipe.faults)
+    recipe.network.validate_for(num_peers)
     recipe.timing.validate_for(workers)
     reason = recipe.method.needs_numerics()
     if recipe.run.numerics == "none" and reason is not None:
@@ -70,7 +70,7 @@ def prepare(recipe: Recipe) -> Prepared:
     if recipe.run.numerics == "real" and isinstance(task, Prepares):
         num_steps = recipe.train.rounds * recipe.method.inner_steps
         task.prepare(num_workers=workers, seed=recipe.seed, num_steps=num_steps)
-    FaultPlan(recipe.faults, places, recipe.seed)  # refuses faults of workers that are not there
+    FaultPlan(recipe.faults, num_peers, recipe.seed)  # refuses faults of workers that are not there
     if recipe.run.world == "cluster":
         refuse_simulated(recipe)
     return Prepared(recipe, task, layout)

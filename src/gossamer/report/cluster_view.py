@@ -24,7 +24,7 @@ class ClusterView:
 
     Args:
         title: of the run.
-        console: where to; default stderr.
+        console: for the output; default stderr.
     """
 
     def __init__(self, title: str, console: Console | None = None) -> None:
@@ -57,7 +57,7 @@ class ClusterView:
 
         Args:
             status: the coordinator's.
-            states: what the launcher says of each worker's process, where that is something.
+            states: the launcher's state of each process that is not running normally.
             time_s: since the first worker began.
         """
         if self._live is not None:
@@ -68,7 +68,7 @@ class ClusterView:
         self.console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     def render(self, status: Status, states: Mapping[int, str], time_s: float) -> RenderableType:
-        """Title, progress, and a row for each worker."""
+        """Return the title, the progress, and a row for each worker."""
         workers = {row["worker"]: row for row in status["workers"]}
         done = min((w["rounds_completed"] for w in workers.values() if _trains(w)), default=0)
         total = status["num_rounds"]
@@ -91,7 +91,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
 
     Args:
         status: the coordinator's.
-        states: what a launcher says of each worker's process, where that is something.
+        states: a launcher's state of each process that is not running normally.
     """
     workers = {row["worker"]: row for row in status["workers"]}
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
@@ -134,7 +134,7 @@ def _failures(row: Mapping[str, Any]) -> str:
 
 
 def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | str]:
-    """Return the row of a syncer, which is in no membership and counts no rounds."""
+    """Return the row of a syncer, which is no member of rounds and counts no rounds."""
     phase = Text(row["phase"], STYLES.get(row["phase"], ""))
     sent = format_bytes(row["bytes_sent"])
     return [f"syncer {index}", phase, "", "", "", "", "", sent, state or _note(row)]
@@ -157,7 +157,7 @@ def _note(row: Mapping[str, Any]) -> str:
 
 
 def round_line(event: Mapping[str, Any], num_rounds: int) -> str:
-    """A finished round as one plain line."""
+    """Return a finished round as one plain line."""
     loss = event["train_loss"]
     parts = [
         f"round {event['round']}/{num_rounds}",

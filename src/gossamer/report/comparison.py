@@ -1,4 +1,4 @@
-"""A comparison's folder: one run folder an entry, and `comparison.json` over them.
+"""A comparison's folder: a run folder for each entry, and `comparison.json` over them.
 
 config.toml        the recipe that they have in common
 methods.json       the runs in order: label, folder, method as it was written, changes, seed; and
@@ -201,7 +201,7 @@ class Comparison:
 
     @classmethod
     def reopen(cls, path: Path) -> Comparison:
-        """Read back what `create` has written. Raises `ConfigError` where it is none."""
+        """Open the folder of a comparison. Raises `ConfigError` if it is not one."""
         if not is_comparison(path):
             resume = how_to_resume(path) if path.is_dir() else None
             more = "" if resume is None else f"; continue the run in it with: {resume}"
@@ -242,7 +242,7 @@ class Comparison:
         return entry.recipe(self.recipe(), self.directory)
 
     def folder_of(self, entry: ComparedRun) -> RunFolder:
-        """The run folder of one entry, which need not exist yet."""
+        """Return the run folder of one entry, which need not exist yet."""
         return RunFolder(self.path / entry.folder)
 
     def runs(self) -> list[RunFolder]:
@@ -268,8 +268,8 @@ class Comparison:
     def rows(self) -> list[dict[str, Any]]:
         """Return each run's summary with its label, its loss at equal time and how it failed.
 
-        Of a run that ended with an error it is what was known by then. Raises `ConfigError` where a
-        run is missing.
+        A run that ended with an error has the figures that were known by then. Raises `ConfigError`
+        where a run is missing.
         """
         if left := self.left():
             raise ConfigError(

@@ -26,10 +26,10 @@ def event_line(
     """Return an event of a coordinator, a worker or a syncer as one line for people.
 
     Args:
-        name: of the process at a place; by default all are workers.
+        name: returns the name of a peer id; by default all are workers.
     """
-    place = fields.get("worker")
-    line = _sentence(kind, fields, "all processes" if place is None else name(place))
+    peer_id = fields.get("worker")
+    line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))
     if line is not None:
         return line
     shown = {k: v for k, v in fields.items() if v is not None and not isinstance(v, Mapping)}

@@ -1,6 +1,6 @@
 """The interactive figures of a report, drawn by Bokeh.
 
-Each figure reads columns by name. So the page of a run that goes on gets new columns, and no new
+Each figure reads columns by name, so a live page needs only new columns, and no new
 figures (`gossamer watch`).
 """
 
@@ -221,7 +221,7 @@ def exchange_plot(record: Record, name: str) -> Plot:
     """Return in how many rounds each worker has sent something to each other."""
     counts = record.exchanges()
     most = max(counts.values(), default=1)
-    ticks = sorted({place for pair in counts for place in pair})
+    ticks = sorted({worker for pair in counts for worker in pair})
     columns = {
         "exchanges": {
             "sender": np.array([sender for sender, _ in counts], dtype=np.int32),
@@ -349,7 +349,7 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
 
 
 def _figure(**options: Any) -> Figure:
-    """Return an empty figure as wide as its place, readable on white and on black."""
+    """Return an empty figure as wide as its container, readable on white and on black."""
     from bokeh.plotting import figure
 
     plot = figure(

@@ -21,7 +21,7 @@ class FollowedRun:
         self._events: list[dict[str, Any]] = []
         self._began_s: float | None = None
         self._before: dict[int, tuple[float, Mapping[str, Any]]] = {}  # worker: time, its figures
-        self._told_s = 0.0  # time of the newest event that is kept
+        self._newest_s = 0.0  # time of the newest event that is kept
 
     def on_status(self, answer: Mapping[str, Any], now_s: float) -> Record:
         """Return the run so far.
@@ -31,20 +31,20 @@ class FollowedRun:
             now_s: of a steady clock.
         """
         if self._began_s is None:
-            self._began_s = self._told_s = now_s
+            self._began_s = self._newest_s = now_s
         time_s = now_s - self._began_s
         workers = [w for w in answer["workers"] if w["role"] == "worker"]
         for event in answer["events"]:
             at_s = now_s - event["age_s"]
-            if at_s > self._told_s:
+            if at_s > self._newest_s:
                 shown = {"kind": event["kind"], "time_s": at_s - self._began_s, **event["fields"]}
                 self._events.append(shown)
-        self._told_s = now_s
-        self._note_work(workers, time_s)
+        self._newest_s = now_s
+        self._record_activity(workers, time_s)
         done = min((w["rounds_completed"] for w in workers if w["alive"]), default=0)
         losses = [w["loss"] for w in workers if w["loss"] is not None]
-        told = [event["round"] for event in self._events if event["kind"] == "round"]
-        if done > max(told, default=0):
+        recorded = [event["round"] for event in self._events if event["kind"] == "round"]
+        if done > max(recorded, default=0):
             self._events.append(
                 {
                     "kind": "round",
@@ -69,8 +69,8 @@ class FollowedRun:
         state = answer["note"] or f"{answer['phase']}, round {done} of {answer['num_rounds']}"
         return Record(self._address, Path(), row, {}, state, list(self._events))
 
-    def _note_work(self, workers: list[Mapping[str, Any]], time_s: float) -> None:
-        """Keep how long each worker has trained and was blocked since the last answer."""
+    def _record_activity(self, workers: list[Mapping[str, Any]], time_s: float) -> None:
+        """Record how long each worker has trained and was blocked since the last answer."""
         for worker in workers:
             index = worker["worker"]
             before_s, before = self._before.get(index, (time_s, worker))

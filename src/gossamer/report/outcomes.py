@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 Row = Mapping[str, Any]  # a summary with `failure`, in a comparison also with "label" and times
 Events = Sequence[Mapping[str, Any]]
 
-_RISE = 0.05  # of a loss that is no chance
+_RISE = 0.05  # a relative rise of the loss that is more than noise
 
 
 def row_of(run: RunFolder) -> dict[str, Any]:
@@ -135,24 +135,24 @@ def plain_words(rows: Sequence[Row]) -> list[str]:
 def _alike(
     rows: Sequence[Row], key: str, choose: Callable[[Iterable[float]], float]
 ) -> tuple[list[Row], str]:
-    """The rows with the least or greatest value, as far as three digits tell, and these digits."""
+    """Return the rows with the least or greatest value to three digits, and that value."""
     digits = f"{choose(float(row[key]) for row in rows):.3g}"
     return [row for row in rows if f"{row[key]:.3g}" == digits], digits
 
 
 def _have(rows: Sequence[Row]) -> str:
-    """ "a has", "a and b have", "a, b and c have"."""
+    """Return the rows' labels with a verb: "a has", "a and b have", "a, b and c have"."""
     *others, last = (str(row["label"]) for row in rows)
     return f"{', '.join(others)} and {last} have" if others else f"{last} has"
 
 
 def _loss_by(time_s: float, measured: Events) -> float | None:
-    """The newest measurement at or before that time."""
+    """Return the newest eval loss that was measured at or before `time_s`."""
     known = [event.get("eval_loss") for event in measured if event["time_s"] <= time_s]
     return known[-1] if known else None
 
 
 def _rose(losses: Sequence[float | None]) -> bool:
-    """Return whether the last is clearly above the first."""
+    """Return whether the last loss is clearly above the first."""
     first, last = (losses[0], losses[-1]) if losses else (None, None)
     return first is not None and last is not None and last - first > _RISE * abs(first)

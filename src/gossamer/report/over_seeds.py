@@ -49,7 +49,7 @@ def over_seeds(groups: Sequence[Sequence[Row]]) -> list[dict[str, Any]]:
 
 
 def words_over_seeds(rows: Sequence[Row]) -> list[str]:
-    """Return what rows of `over_seeds` show, in sentences."""
+    """Return the findings in rows of `over_seeds` as sentences."""
     by_verdict: dict[str | None, list[str]] = {}
     for row in rows:
         by_verdict.setdefault(row["verdict"], []).append(str(row["label"]))

@@ -29,7 +29,7 @@ from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
 _SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
-_PAUSE_MS = 2000  # between two looks at a run that goes on
+_PAUSE_MS = 2000  # between two updates of a live page
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Page:
 
     @cached_property
     def _runs(self) -> dict[str, dict[str, Plot]]:
-        """Return {label: {title: plot}} of the runs that tell what their workers did."""
+        """Return {label: {title: plot}} of the runs that have recorded their workers' activity."""
         return {
             record.label: {
                 "Timeline": timeline_plot(record, f"timeline-{index}"),
@@ -122,7 +122,7 @@ class Page:
 
     @property
     def _shape(self) -> str:
-        """Return a name of which figures there are: a page whose name differs is loaded again."""
+        """Return a digest of the set of figures; a live page is reloaded when it changes."""
         names = [
             [plot.name, plot.about, {name: list(found) for name, found in plot.columns.items()}]
             for plot in self.plots

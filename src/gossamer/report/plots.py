@@ -94,9 +94,9 @@ def _mean_and_range(runs: Sequence[Sequence[Point]], axis: Axis) -> Columns:
 
 
 def side_by_side(curves: Mapping[str, Columns]) -> dict[str, Columns]:
-    """Return the curves without those that begin more than three times as far as the others reach.
+    """Return the curves without those that begin at over three times the others' range.
 
-    Data parallel takes and sends a hundred times what the others do: beside it nothing is seen.
+    Data parallel takes and sends a hundred times what the others do: it would squeeze their curves.
     Curves without a point are left out.
     """
     drawn = {label: curve for label, curve in curves.items() if len(curve["x"])}

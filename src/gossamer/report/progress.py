@@ -24,7 +24,7 @@ from rich.table import Column
 
 from gossamer.utils.units import format_duration
 
-QUIET_S = 2.0  # what is over sooner shows nothing
+QUIET_S = 2.0  # shorter work shows no progress
 LINE_EVERY_S = 10.0  # between plain lines where stderr is no terminal
 WARNINGS_SHOWN = 5  # of a run; its folder has all
 REFRESH_S = 0.1
@@ -36,7 +36,7 @@ class Display:
 
     Args:
         num_runs: how many there will be; with more than one an overall bar is added.
-        console: where to; default stderr.
+        console: for the output; default stderr.
     """
 
     def __init__(self, num_runs: int, console: Console | None = None) -> None:
@@ -61,7 +61,7 @@ class Display:
             self._bars.stop()
 
     def run(self, label: str, note: str | None = None) -> RunProgress:
-        """The next run's listener; `note` is said when it starts, unless it was said before."""
+        """Return the listener of the next run; `note` is printed at its start, once for all."""
         self._runs.append(RunProgress(self, label, note))
         return self._runs[-1]
 
@@ -161,7 +161,7 @@ class RunProgress:
         return min(1.0, self.steps / self.total_steps) if self.total_steps else 0.0
 
     def info(self) -> str:
-        """ "round 12 · loss 2.413 · 1.3 h virtual · 35.9 % utilised"; what is known so far."""
+        """Return the latest figures: "round 12 · loss 2.413 · 1.3 h virtual"."""
         known = self.latest
         parts = []
         if (rounds := known.get("round")) is not None:
@@ -181,7 +181,7 @@ class RunProgress:
 
 
 def sample_lines(event: Mapping[str, Any]) -> list[str]:
-    """The texts that were written at a measurement, one a line."""
+    """Return the sample texts of an evaluation, one for each line."""
     return [
         f"round {event['round']} writes: {' '.join(text.split())}"
         for text in event.get("samples", ())

@@ -65,7 +65,7 @@ class Span(NamedTuple):
 
 
 class Point(NamedTuple):
-    """A round's end: by then so much time had passed, and so much was trained and sent."""
+    """A value at the end of a round, with the time, samples and bytes until then."""
 
     round: int
     time_s: float
@@ -96,22 +96,22 @@ class Record:
 
     @property
     def folder(self) -> RunFolder:
-        """Return its folder, which has the trained parameters (`averaged_model()`)."""
+        """Return the run's folder, which has the trained parameters (`averaged_model()`)."""
         return RunFolder(self.path)
 
     @property
     def is_real(self) -> bool:
-        """Return whether it ran between real processes, in real time."""
+        """Return whether the run was between real processes, in real time."""
         return self.row.get("world") == "cluster"
 
     def of(self, kind: str) -> list[Event]:
-        """Return its events of one kind."""
+        """Return the run's events of one kind."""
         return [event for event in self.events if event["kind"] == kind]
 
     def points(self, key: str) -> list[Point]:
         """Return the values of `key` over the rounds, where it was measured."""
         rounds = {event["round"]: event for event in self.of("round")}
-        num_senders = 1 if "worker" in self.row else self.row["workers"]  # one tells of its own
+        num_senders = 1 if "worker" in self.row else self.row["workers"]  # a worker's own bytes
         found = []
         for event in self.events:
             value = event.get(key) if event["kind"] in ("round", "measure") else None
@@ -197,7 +197,7 @@ class Record:
 def read_records(folders: Sequence[Path]) -> list[Record]:
     """Return the runs in the folders of runs, comparisons and workers, each with its own label.
 
-    Runs that go on, were stopped or have failed are told as far as they came. A run that is named
+    Runs that are active, stopped or failed are read as far as they came. A run that is named
     twice is there once.
     """
     found: dict[Path, Record] = {}

@@ -1,11 +1,11 @@
 """The folder of a run: its files, and how it is created, resumed and read.
 
 config.toml         the resolved recipe
-data.json           checksums of the user's own data, with which alone the run can go on, and of
-                    their code
+data.json           checksums of the user's own code and data; the run resumes only with the same
+                    data
 metrics.jsonl       one event a line, with `schema_version` and `kind`
 summary.json        the figures of the finished run
-checkpoints/        where a stopped run goes on from (of a cluster run: worker-NNN/round-NNNNNN/)
+checkpoints/        from which a stopped run resumes (of a cluster run: worker-NNN/round-NNNNNN/)
 workers.safetensors the parameters of each worker at the end, [M, P]
 model.safetensors   the averaged model; model.json says how to build it
 model/              the same as transformers loads it, of tasks that can write it so
@@ -71,7 +71,7 @@ class RunFolder:
 
     @classmethod
     def create(cls, path: Path | None, recipe: Recipe) -> RunFolder:
-        """A new folder holding `config.toml`; None: the next free `runs/<method>-<n>`.
+        """Create a folder with `config.toml`; None: the next free `runs/<method>-<n>`.
 
         Raises `ConfigError` where `path` exists and is not an empty folder, and `OSError`, with
         nothing left in it, where the disk is full.
@@ -94,10 +94,10 @@ class RunFolder:
         return folder
 
     def reopen(self, recipe: Recipe | None = None) -> Path:
-        """Make a run's folder writable again; returns the checkpoint to go on from.
+        """Make a run's folder writable again; returns the checkpoint to resume from.
 
-        The metrics are cut back to what the checkpoint knows, and a finished run is one no more.
-        With a `recipe` this is the run's from now on. Raises `ConfigError` where there is
+        The metrics are truncated at the checkpoint, and a finished run loses its summary.
+        A `recipe` replaces the stored one. Raises `ConfigError` where there is
         no checkpoint, and `CheckpointError` where all are damaged.
         """
         checkpoint = newest_whole(self.checkpoints, CHECKPOINT_VERSIONS)
@@ -106,29 +106,29 @@ class RunFolder:
                 f"the run in {str(self.path)!r} has no checkpoint; start it again in a new "
                 f"folder: {gossamer_command('train', self.path / 'config.toml')}"
             )
-        self._begin_again(recipe, round_of(checkpoint))
+        self._reopen_at(recipe, round_of(checkpoint))
         sweep(self.checkpoints)
         return checkpoint
 
     def reopen_after(self, recipe: Recipe, rounds: int | None) -> dict[str, Any] | None:
-        """Make a stopped cluster run writable again, to go on after so many rounds.
+        """Make a stopped cluster run writable again, to continue after so many rounds.
 
-        The metrics are cut back to these; None: to nothing, as what syncers have merged stays
-        merged. Returns the last event that tells how much was done.
+        The metrics are truncated after `rounds`; with None all are kept, as what syncers have
+        merged stays merged. Returns the last event with the run's totals.
         """
-        self._begin_again(recipe, rounds)
+        self._reopen_at(recipe, rounds)
         kinds = ("round",) if rounds is not None else ("round", "stopped")
-        told = [event for event in self.events() if event["kind"] in kinds]
-        return told[-1] if told else None
+        totals = [event for event in self.events() if event["kind"] in kinds]
+        return totals[-1] if totals else None
 
-    def _begin_again(self, recipe: Recipe | None, rounds: int | None) -> None:
+    def _reopen_at(self, recipe: Recipe | None, rounds: int | None) -> None:
         check_folder_version(self.path)
         self.events()  # refuses lines of another version, before anything is changed
         self._lock = FolderLock(self.path)
         (self.path / SUMMARY).unlink(missing_ok=True)
         if recipe is not None:
             write_atomically(self.path / "config.toml", dump_recipe(recipe))
-        self._cut_metrics(rounds)
+        self._truncate_metrics(rounds)
         self._open_metrics()
 
     def latest_checkpoint(self) -> Path | None:
@@ -164,7 +164,7 @@ class RunFolder:
         return [event["kind"] for event in self.events()[-1:]] == ["failed"]
 
     def recipe(self) -> Recipe:
-        """The resolved recipe. Raises `ConfigError` where this is no run folder."""
+        """Return the resolved recipe. Raises `ConfigError` where this is no run folder."""
         self._check_is_run()
         return load_recipe(self.path / "config.toml")
 
@@ -192,7 +192,7 @@ class RunFolder:
         return dict(flat(read_toml(self.path / "config.toml")))
 
     def summary(self) -> dict[str, Any]:
-        """`summary.json`. Raises `ConfigError` where this is no run, or one that is not over."""
+        """Return `summary.json`. Raises `ConfigError` unless this is a finished run."""
         self._check_is_run()
         if not self.is_finished:
             resume = how_to_resume(self.path)
@@ -206,7 +206,7 @@ class RunFolder:
         return read_json_object(self.path / SUMMARY)
 
     def events(self, kind: str | None = None) -> list[dict[str, Any]]:
-        """The lines of `metrics.jsonl`, of one kind if given; a torn last line is left out.
+        """Return the events in `metrics.jsonl`, of one kind if given, without a torn last line.
 
         Raises `CheckpointError` where another line is damaged.
         """
@@ -242,7 +242,7 @@ class RunFolder:
     def write_parameters(
         self, recipe: Recipe, parameters: Tensor, averaged: Mapping[str, Tensor]
     ) -> None:
-        """The workers' vectors [M, P], and the averaged model with how to build it."""
+        """Write the workers' vectors [M, P], and the averaged model with how to build it."""
         workers = {"parameters": parameters.detach().contiguous().cpu()}
         write_atomically(self.path / "workers.safetensors", save(workers))
         model = {name: value.detach().clone().contiguous() for name, value in averaged.items()}
@@ -262,8 +262,8 @@ class RunFolder:
         """
         if not isinstance(task, Exports):
             return
-        with written_atomically(self.exported) as aside:
-            task.export(averaged, aside)
+        with written_atomically(self.exported) as temporary:
+            task.export(averaged, temporary)
 
     def write_results(self, recipe: Recipe, task: Task, result: SimulationResult) -> None:
         """Write the results of a simulated run.
@@ -280,11 +280,11 @@ class RunFolder:
         return self.path / "model"
 
     def averaged_model(self) -> dict[str, Tensor]:
-        """The averaged model's tensors by name."""
+        """Return the averaged model's tensors by name."""
         return self._tensors("model.safetensors")
 
     def worker_parameters(self) -> Tensor:
-        """The workers' parameters at the end of the run, [M, P]."""
+        """Return the workers' parameters at the end of the run, [M, P]."""
         return self._tensors("workers.safetensors")["parameters"]
 
     def close(self) -> None:
@@ -337,7 +337,7 @@ class RunFolder:
     def _open_metrics(self) -> None:
         self._metrics = (self.path / "metrics.jsonl").open("a", encoding="utf-8")
 
-    def _cut_metrics(self, rounds: int | None) -> None:
+    def _truncate_metrics(self, rounds: int | None) -> None:
         """Remove the events after the checkpoint of `rounds`, as those rounds are repeated.
 
         None: only a torn last line.
@@ -467,7 +467,7 @@ def write_file(path: Path, content: bytes | str) -> None:
 
 
 def read_json_object(path: Path) -> dict[str, Any]:
-    """A JSON object from a file that Gossamer has written. Raises `CheckpointError` if damaged."""
+    """Return the JSON object in a file of Gossamer's. Raises `CheckpointError` if damaged."""
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:

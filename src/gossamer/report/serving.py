@@ -1,4 +1,4 @@
-"""A page served on this machine alone, to those who have its token."""
+"""Serves a page on loopback, to requests that have its token."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _HERE = "127.0.0.1"
 class PageServer(ThreadingHTTPServer):
     """Serves the newest page of a run.
 
-    The token keeps other users of the machine out, and the name of the host the pages of other
-    sites, which could otherwise ask through the reader's browser.
+    The token keeps out other users of the machine. The check of the Host header keeps out pages of
+    other sites, which could otherwise send requests through the reader's browser.
 
     Args:
         page: makes the newest page.
@@ -73,4 +73,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *arguments: object) -> None:
-        """Say nothing: a page that looks again every two seconds would fill the terminal."""
+        """Log nothing: a page that polls every two seconds would fill the terminal."""

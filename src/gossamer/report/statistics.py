@@ -39,7 +39,7 @@ _T95 = (
     2.048,
     2.045,
 )
-_NORMAL, _PER_FREEDOM = 1.960, 2.37  # with more it is about the first plus the second / freedom
+_NORMAL, _PER_FREEDOM = 1.960, 2.37  # beyond the table: _NORMAL + _PER_FREEDOM / freedom
 
 
 @dataclass(frozen=True)

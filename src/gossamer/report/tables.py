@@ -1,4 +1,4 @@
-"""The tables that people read."""
+"""Tables of runs and other figures, for the terminal and the report page."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Row = Mapping[str, Any]  # a summary, with "label" in a comparison
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """A name for the heading, and its size."""
+    """A unit of measurement: its name in a heading, and its size in base units."""
 
     name: str
     size: float
@@ -120,7 +120,7 @@ def table_cells(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
 
 
 def remarks(rows: Sequence[Row]) -> list[str]:
-    """Return what is to be read below the table: which rows failed, and what it shows."""
+    """Return the lines below the table: which rows failed, and what it shows."""
     failed = [f"FAILED: {_name(row)}, {row['failure']}." for row in rows if row.get("failure")]
     return [*failed, *plain_words(rows), *_unequal_training(rows)]
 
@@ -163,7 +163,7 @@ def plain_table(
     """Return a table of figures.
 
     Args:
-        texts: the places of the columns with words, which begin at the left.
+        texts: indices of the columns with words, which are aligned left.
         remarks: lines below the table.
     """
     table = Table(
@@ -177,8 +177,8 @@ def plain_table(
         show_edge=False,
         pad_edge=False,
     )
-    for place, heading in enumerate(headings):
-        table.add_column(heading, justify="left" if place in texts else "right")
+    for index, heading in enumerate(headings):
+        table.add_column(heading, justify="left" if index in texts else "right")
     for cells in rows:
         table.add_row(*cells)
     return table

@@ -4,7 +4,7 @@ A worker is a site: the learners within one are merged on its own network, and o
 each site goes between them. Utilisation is below 1 only where learners wait for a merge, so the
 rows of Decoupled DiLoCo are its synchronous form: an all-reduce of one fragment after the other,
 each behind tau steps, which is the loop of `streaming_diloco`. Gradients of data parallel training
-leave while the backward pass goes on, which begins after `FORWARD_SHARE` of a step.
+leave while the backward pass continues, which begins after `FORWARD_SHARE` of a step.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class System:
 
     @property
     def inner_steps(self) -> int:
-        """H, the steps in which each value is sent once."""
+        """Return H, the steps in which each value is sent once."""
         return self.turn_steps * (self.fragments or 1)
 
 

@@ -62,10 +62,10 @@ def _utilisation_table(order: Order) -> list[Findings]:
         for bandwidth, paper in zip(BANDWIDTHS, published, strict=True):
             row += [round(utilisation(name, bandwidth, inner_steps=inner_steps), 1), paper]
         rows.append(tuple(row))
-    places = [heading for b in BANDWIDTHS for heading in (f"at {b}", f"paper at {b}")]
+    columns = [heading for b in BANDWIDTHS for heading in (f"at {b}", f"paper at {b}")]
     remark = "The time of a step is fitted to the paper's percentages, one number for all of them."
     title = "Utilisation in percent: 1.5B parameters, 8 workers, H = 100"
-    return [Findings(title, ("method", *places), tuple(rows), (remark,))]
+    return [Findings(title, ("method", *columns), tuple(rows), (remark,))]
 
 
 _LOSSY_ROUNDS = 30

@@ -38,7 +38,7 @@ class Findings:
     remarks: tuple[str, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """Return it with a dict for each row."""
+        """Return the table with a dict for each row."""
         rows = [dict(zip(self.headings, row, strict=True)) for row in self.rows]
         return {"title": self.title, "rows": rows, "remarks": list(self.remarks)}
 
@@ -52,9 +52,9 @@ class Order:
         recipe: of tuned comparisons; None: the small one that belongs to the table.
         changes: KEY=VALUE for the recipe.
         num_together: runs that share a pass.
-        progress: hears how far a comparison is.
+        progress: is called with the progress of a comparison.
         only_show: run nothing in a tuned comparison, and show what there is.
-        starting: hears the recipe of a tuned comparison that has runs left, before the first.
+        starting: is called with the recipe of a tuned comparison before its first missing run.
     """
 
     results: Results
@@ -75,7 +75,7 @@ class PublishedTable:
         name: PAPER/TABLE.
         title: what is shown.
         duration: on two cores, in words.
-        make: does so.
+        make: computes the table.
     """
 
     name: str
@@ -100,7 +100,7 @@ class PaperSetting:
 
     @property
     def title(self) -> str:
-        """Return it in the papers' symbols."""
+        """Return the setting in the papers' symbols."""
         return f"H = {self.inner_steps}, M = {self.workers}"
 
     def applied(self, path: Path, changes: Sequence[str]) -> Recipe:
@@ -124,7 +124,7 @@ class Contest:
     metric: str = "eval_loss"
 
     def __call__(self, order: Order) -> list[Findings]:
-        """Return a table for each setting, with what is missing carried out first."""
+        """Return a table for each setting, after simulating the missing runs."""
         found = []
         for comparison, setting in zip(self.comparisons(order), self.settings, strict=True):
             if not order.only_show and comparison.ready():

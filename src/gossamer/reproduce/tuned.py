@@ -52,7 +52,7 @@ class Contender:
 
 @dataclass(frozen=True, order=True)
 class Try:
-    """An outer setting, by its place, and a learning rate, by its steps from the recipe's."""
+    """An outer setting, by its index, and a learning rate, by its steps from the recipe's."""
 
     outer: int
     exponent: int
@@ -67,7 +67,7 @@ class PlannedRun:
 
     @property
     def key(self) -> str:
-        """A digest of all that decides its result."""
+        """Return a digest of all that decides the run's result."""
         recipe = self.recipe
         parts = (recipe.task, recipe.network, recipe.timing, recipe.faults)
         decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
@@ -122,7 +122,7 @@ class Results:
         return self._rows[run.key]
 
     def add(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Keep rows, at once, beside those that another process has added meanwhile."""
+        """Write rows to the file now, keeping those that another process has added."""
         self._rows |= self._read() | {row["key"]: dict(row) for row in rows}
         self.path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(self.path, "".join(to_json(r) + "\n" for r in self._rows.values()))
@@ -158,17 +158,17 @@ class TunedComparison:
                 f"seeds; got {self.num_tries}, {self.tuning_seeds} and {self.seeds}"
             )
         for contender in self.contenders:  # a mistake shows before the first run, not hours later
-            for place in range(len(contender.outer)):
-                prepare(self._run(contender, Try(place, 0), 0).recipe)
+            for index in range(len(contender.outer)):
+                prepare(self._run(contender, Try(index, 0), 0).recipe)
 
     @property
     def num_runs(self) -> int:
-        """Runs in all, if nothing is shared."""
+        """Return the number of all runs, if nothing is shared."""
         return len(self.contenders) * (self.num_tries * self.tuning_seeds + self.seeds)
 
     @property
     def num_done(self) -> int:
-        """Those of them whose results are there."""
+        """Return the number of runs that have a result."""
         count = 0
         for contender in self.contenders:
             scores = self._scores(contender)
@@ -180,7 +180,7 @@ class TunedComparison:
         return count
 
     def ready(self) -> list[PlannedRun]:
-        """Return what can be run now; none where all is done."""
+        """Return the runs that can start now; none if all are done."""
         found: dict[str, PlannedRun] = {}
         for contender in self.contenders:
             tries = self._next_tries(contender, self._scores(contender))
@@ -194,7 +194,7 @@ class TunedComparison:
         """Return how each method has done, as far as its runs are there."""
         found: list[TunedMethod] = []
         reference: list[float] | None = None
-        for place, contender in enumerate(self.contenders):
+        for index, contender in enumerate(self.contenders):
             scores = self._scores(contender)
             if len(scores) < self.num_tries:
                 continue
@@ -202,19 +202,19 @@ class TunedComparison:
             if any(run not in self.results for run in runs):
                 continue
             values = [self._value(run) for run in runs]
-            if place == 0:
+            if index == 0:
                 reference = values
             difference = None
-            if place and reference is not None:
+            if index and reference is not None:
                 difference = SeedMean.of_difference(values, reference)
             best = self._best(scores)
-            beside = {t.exponent - best.exponent for t in scores if t.outer == best.outer}
+            neighbours = {t.exponent - best.exponent for t in scores if t.outer == best.outer}
             found.append(
                 TunedMethod(
                     label=contender.label,
                     learning_rate=self._rate(best),
                     outer=contender.outer[best.outer][0],
-                    is_inside=min(beside) < 0 < max(beside),
+                    is_inside=min(neighbours) < 0 < max(neighbours),
                     score=SeedMean.of(values),
                     difference=difference,
                 )
@@ -246,7 +246,7 @@ class TunedComparison:
         return min(scores, key=lambda one: (scores[one], one))
 
     def _value(self, run: PlannedRun) -> float:
-        """The metric of a finished run; infinitely bad where the run has failed."""
+        """Return the metric of a finished run; infinitely bad where the run has failed."""
         value = self.results[run][self.metric]
         worst = math.inf if self.metric == "eval_loss" else -math.inf
         return worst if value is None else float(value)
@@ -277,20 +277,20 @@ def next_tries(scores: Mapping[Try, float], shifts: Sequence[int], num_tries: in
     """
     each = max(1, _FIRST // len(shifts))
     first = [
-        Try(outer, shift + _APART * place - _APART * (each - 1) // 2)
+        Try(outer, shift + _APART * index - _APART * (each - 1) // 2)
         for outer, shift in enumerate(shifts)
-        for place in range(each)
+        for index in range(each)
     ]
     missing = [one for one in first if one not in scores]
     if missing or len(scores) >= num_tries:
         return missing
     best = min(scores, key=lambda one: (scores[one], one))
-    beside = (
+    neighbours = (
         Try(best.outer, best.exponent + sign * distance)
         for distance in range(1, num_tries + 1)
         for sign in (-1, 1)
     )
-    untried = [one for one in beside if one not in scores]
+    untried = [one for one in neighbours if one not in scores]
     near = [one for one in untried if abs(one.exponent - best.exponent) == 1] or untried[:1]
     return near[: num_tries - len(scores)]
 
@@ -304,12 +304,12 @@ def run_comparison(
     stop: StopFlag,
     progress: Progress | None = None,
 ) -> None:
-    """Carry out what is missing of a comparison, and keep the results of each pass.
+    """Simulate the missing runs of a comparison, and keep the results of each pass.
 
     Args:
         num_together: runs that share a pass, where the recipe has `run.batched`.
 
-    Raises `Interrupted` where `stop` is requested; the same call goes on from there.
+    Raises `Interrupted` where `stop` is requested; the same call continues from there.
     """
     is_batched, threads = comparison.recipe.run.batched, comparison.recipe.run.threads
     if threads is not None:

@@ -1,7 +1,8 @@
 """Checkpoint folders: named by a number, such as `round-000012`, and covered by checksums.
 
 `state.json` is written last, and ends in a checksum of itself. It holds those of the other files.
-In every release it is a JSON object with a `schema_version`, which is read before the checksum.
+In every release it is a JSON object with a `schema_version`, which is read before the checksum: a
+file of an unknown version raises `UnknownVersion`, and is never removed or passed over.
 """
 
 from __future__ import annotations
@@ -49,14 +50,14 @@ def _numbered(root: Path, stem: str) -> list[tuple[int, Path]]:
     return sorted((int(n), path) for n, path in names if n.isascii() and n.isdigit())
 
 
-def check_version(place: object, state: bytes, known: Collection[int]) -> None:
-    """Raise `UnknownVersion` if `state`, the `state.json` of `place`, names another version."""
+def check_version(location: object, state: bytes, known: Collection[int]) -> None:
+    """Raise `UnknownVersion` if `state`, the `state.json` of `location`, names another version."""
     try:
         document = json.loads(state)
     except ValueError:  # damaged: `read_sealed` says so
         return
     if isinstance(document, dict) and document.get("schema_version") not in [None, *known]:
-        raise UnknownVersion.of(place, document["schema_version"], known)
+        raise UnknownVersion.of(location, document["schema_version"], known)
 
 
 def check_versions(folders: Collection[Path], known: Collection[int]) -> None:
@@ -141,25 +142,25 @@ def _checksum_of(path: Path) -> int:
 
 
 def partial_of(folder: Path) -> Path:
-    """Return where this process writes a folder or file before it gets its name."""
+    """Return the temporary path at which this process writes a folder or file."""
     return folder.with_name(f".{folder.name}.{os.getpid()}.partial")
 
 
 @contextmanager
 def written_atomically(folder: Path) -> Iterator[Path]:
     """Yield a new folder to write to, which becomes `folder` when all is written, or vanishes."""
-    aside = partial_of(folder)
-    remove(aside)
+    temporary = partial_of(folder)
+    remove(temporary)
     try:
-        aside.mkdir(parents=True)
-        yield aside
-        appear(aside, folder)
+        temporary.mkdir(parents=True)
+        yield temporary
+        appear(temporary, folder)
     finally:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def appear(partial: Path, folder: Path) -> None:
-    """Give a checkpoint that is written its name, and remove the one that had it.
+    """Rename a fully written checkpoint to `folder`, and remove the one that it replaces.
 
     Where this is killed between the two, `sweep` gives the former one its name back.
     """
@@ -206,9 +207,9 @@ def _warn_of_left_over(path: Path) -> None:
 
 
 def sweep(root: Path, stem: str = ROUND_PREFIX) -> list[Path]:
-    """Remove what killed processes have left incomplete in `root`. Only for the one that has it.
+    """Remove what killed processes have left incomplete in `root`. The caller must hold its lock.
 
-    Returns the checkpoints among that which had their name, but no `state.json`.
+    Returns the removed checkpoints that had their final name, but no `state.json`.
     """
     for former in root.glob(f".{stem}*{_REPLACED}"):
         folder = root / former.name.removeprefix(".").removesuffix(_REPLACED)
@@ -247,7 +248,7 @@ class FolderLock:
                 f"another process is writing to the run in {str(path)!r}; wait until it has ended, "
                 f"or choose another folder"
             ) from None
-        self.release = weakref.finalize(self, _give_up, file, descriptor, os.getpid())
+        self.release = weakref.finalize(self, _release, file, descriptor, os.getpid())
 
 
 def _take(file: Path) -> int | None:
@@ -262,7 +263,7 @@ def _take(file: Path) -> int | None:
     return descriptor
 
 
-def _give_up(file: Path, descriptor: int, holder_pid: int) -> None:
+def _release(file: Path, descriptor: int, holder_pid: int) -> None:
     with suppress(OSError):  # a file that stays locks nothing
         if os.getpid() == holder_pid and _is_named(descriptor, file):  # not by a forked process
             file.unlink()

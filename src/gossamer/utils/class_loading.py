@@ -1,4 +1,4 @@
-"""Classes of one's own that a recipe names: "package.module:Class" or "file.py:Class"."""
+"""Loads a user's class that a recipe names: "package.module:Class" or "file.py:Class"."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ def load_class(reference: str, kind: type[T]) -> type[T]:
     Raises `ConfigError` where it cannot be imported or is something else.
     """
     reference = located(reference, Path.cwd())
-    place, _, name = reference.rpartition(":")
+    source, _, name = reference.rpartition(":")
     try:
-        module = _load_file(Path(place)) if place.endswith(".py") else _load_module(place)
+        module = _load_file(Path(source)) if source.endswith(".py") else _load_module(source)
     except Exception as error:  # whatever a user's file raises
         reason = f"{type(error).__name__}: {error}"
-        raise ConfigError(f"{reference}: {place} cannot be imported: {reason}") from error
+        raise ConfigError(f"{reference}: {source} cannot be imported: {reason}") from error
     found = getattr(module, name, None)
     if not isinstance(found, type) or not issubclass(found, kind):
         known = [
@@ -47,7 +47,7 @@ def load_class(reference: str, kind: type[T]) -> type[T]:
             if value.__module__ == module.__name__
         ]
         hint = nearest(name, known) if known else f"it has no subclass of {kind.__name__}"
-        raise ConfigError(f"{reference}: {place} has no {kind.__name__} of that name; {hint}")
+        raise ConfigError(f"{reference}: {source} has no {kind.__name__} of that name; {hint}")
     _LOADED[found] = reference
     return found
 

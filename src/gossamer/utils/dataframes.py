@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
 
 def rounds_of(events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return a row for each round: what was told at its end, and what was measured then."""
+    """Return a row for each round: the figures at its end, and its evaluation."""
     rows: dict[int, dict[str, Any]] = {}
     for event in events:
         if event["kind"] in ("round", "measure"):
-            told = {k: v for k, v in event.items() if k not in ("kind", "schema_version")}
-            rows.setdefault(event["round"], {}).update(told)
+            fields = {k: v for k, v in event.items() if k not in ("kind", "schema_version")}
+            rows.setdefault(event["round"], {}).update(fields)
     return [rows[index] for index in sorted(rows)]
 
 

@@ -20,26 +20,26 @@ PROGRAM_JSON = "program.json"  # in a run's folder: the launched program, for `l
 
 
 def write_atomically(path: Path, content: bytes | str) -> None:
-    """Write `path` by way of a file beside it, so that a reader or a crash sees old or new.
+    """Write `path` through a temporary file, so that a reader or a crash sees old or new.
 
-    Raises `OSError`, with nothing left beside it, where the disk is full or may not be written to.
+    Raises `OSError`, leaving no temporary file, where the disk is full or may not be written to.
     """
     data = content.encode("utf-8") if isinstance(content, str) else content
-    aside = path.with_name(f".{path.name}.partial")
+    temporary = path.with_name(f".{path.name}.partial")
     try:
-        with aside.open("wb") as file:
+        with temporary.open("wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        aside.replace(path)
+        temporary.replace(path)
     except OSError as error:
         with suppress(OSError):  # what could not be made, on a read-only disk
-            aside.unlink()
+            temporary.unlink()
         raise OSError(f"cannot write {path}: {error.strerror or error}") from None
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:
-    """Strict JSON: what is not finite becomes null (JSON has no NaN)."""
+    """Return strict JSON, in which values that are not finite are null (JSON has no NaN)."""
     return json.dumps(_clean(value), indent=indent, allow_nan=False, ensure_ascii=False)
 
 
@@ -54,7 +54,7 @@ def _clean(value: Any) -> Any:
 
 
 def digest_of_files(paths: Iterable[Path]) -> str:
-    """Return what changes with the content of these files."""
+    """Return a digest of the content of these files."""
     digests = []
     for path in paths:
         with path.open("rb") as file:
@@ -63,7 +63,7 @@ def digest_of_files(paths: Iterable[Path]) -> str:
 
 
 def refuse_url(path: Path, given_as: str = "--out") -> None:
-    """Raise `ConfigError` for what was a URL before it was taken for a path."""
+    """Raise `ConfigError` if a path that the user gave is a URL."""
     if re.match(r"\w[\w+.-]+:/", str(path)):
         raise ConfigError(
             f"{given_as} {without_secrets(str(path))!r}: a folder of this machine is needed; only "

@@ -1,8 +1,8 @@
 """Heartbeats: the signs by which long work shows that it advances, and so differs from a hang.
 
 A process listens to the thread that copies, computes, saves or loads for it
-(`cluster.trainer.ProcessProgress.working`). Each PyTorch call that returns there is a beat. Loops
-without such calls, as over the blocks of a file, call `beat`.
+(`cluster.process.trainer.ProcessProgress.working`). Each PyTorch call that returns there is a beat.
+Loops without such calls, as over the blocks of a file, call `beat`.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
-_LOOK_S = 0.2  # between two looks at a folder
+_POLL_S = 0.2  # between two checks of a folder
 _listener: ContextVar[Callable[[], None] | None] = ContextVar("listener", default=None)
 
 
 def beat() -> None:
-    """Tell the listener of this thread, if it has one, that a piece of work is done."""
+    """Notify the listener of this thread, if it has one, that a piece of work is done."""
     if (listener := _listener.get()) is not None:
         listener()
 
@@ -40,7 +40,7 @@ def beating_while_written(folder: Path) -> Iterator[None]:
 
     def watch(listener: Callable[[], None]) -> None:
         before: list[tuple[int, int]] = []
-        while not ended.wait(_LOOK_S):
+        while not ended.wait(_POLL_S):
             with suppress(OSError):  # a file was renamed in this moment
                 now = sorted((s.st_size, s.st_mtime_ns) for s in map(Path.stat, folder.rglob("*")))
                 if now != before:

@@ -22,7 +22,7 @@ _POOLS = 2
 
 
 def return_freed_memory() -> bool:
-    """Let blocks of 1 MiB and more go back when they are freed; for a process of its own.
+    """Make glibc return freed blocks of 1 MiB and more; only for Gossamer's own processes.
 
     To be called before threads are started. Does nothing with other C libraries than glibc. Returns
     whether it was done.
@@ -39,7 +39,7 @@ def return_freed_memory() -> bool:
 
 
 def return_unused_memory() -> None:
-    """Return what the C library keeps of freed memory, wherever it lies, for a moment of need."""
+    """Make glibc return all freed memory to the system now, before a large allocation."""
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
 
@@ -47,8 +47,8 @@ def return_unused_memory() -> None:
 def returned_memory(num_bytes: int) -> Tensor:
     """Return memory [num_bytes], uint8, that goes back to the system as soon as it is freed.
 
-    In a program of the user's the C library is set as it was. It would keep much of what messages
-    took. Raises `OSError` or `RuntimeError` where there is none.
+    In a user's program the C library keeps its settings, and would retain much of the memory of
+    messages. Raises `OSError` or `RuntimeError` where there is none.
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")

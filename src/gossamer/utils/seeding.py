@@ -16,7 +16,7 @@ import torch
 
 
 def derive_seed(*parts: int | str) -> int:
-    """A seed in [0, 2**63) that is a pure function of `parts`.
+    """Return a seed in [0, 2**63) that is a pure function of `parts`.
 
     Integers may have any sign and size. `1` and `"1"` differ, and so do `("ab", "c")` and
     `("a", "bc")`: each part is encoded with its type and length. Raises `TypeError` for parts of
@@ -26,20 +26,20 @@ def derive_seed(*parts: int | str) -> int:
 
 
 def stream(*parts: int | str) -> np.random.Generator:
-    """A fresh numpy generator (Philox, 128-bit key) for `parts`."""
+    """Return a new numpy generator (Philox, 128-bit key) for `parts`."""
     key = int.from_bytes(_digest(parts), "little")
     return np.random.Generator(np.random.Philox(key=key))
 
 
 def torch_stream(*parts: int | str) -> torch.Generator:
-    """A fresh torch CPU generator for `parts`."""
+    """Return a new torch CPU generator for `parts`."""
     generator = torch.Generator()
     generator.manual_seed(derive_seed(*parts))
     return generator
 
 
 def _digest(parts: tuple[int | str, ...]) -> bytes:
-    """16 bytes of blake2b over the parts, each as type, length and text."""
+    """Return 16 bytes of blake2b over the parts, each as type, length and text."""
     hasher = hashlib.blake2b(digest_size=16)
     for part in parts:
         if isinstance(part, bool) or not isinstance(part, int | str):

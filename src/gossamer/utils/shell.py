@@ -70,5 +70,5 @@ def _packages(extra: str) -> list[str]:
 
 
 def print_note(message: str) -> None:
-    """A line for people that is not the result: on stderr."""
+    """Print a line for people that is not a command's result, on stderr."""
     sys.stderr.write(message + "\n")

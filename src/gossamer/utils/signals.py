@@ -18,7 +18,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextmanager
 def signals_held_back() -> Iterator[None]:
-    """Let signals wait, also in processes started within, until they `leave_signals_to_parent`.
+    """Block signals, also in processes started within, until they `leave_signals_to_parent`.
 
     Those import PyTorch first, which takes seconds, and Ctrl-C would end them with a traceback.
     """

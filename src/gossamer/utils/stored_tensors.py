@@ -79,18 +79,18 @@ class StoredTensors(Mapping[str, Tensor]):
         entry = self._entries[name]
         return torch.Size(entry["shape"]), _DTYPES[entry["dtype"]]
 
-    def fits(self, name: str, place: Tensor) -> bool:
-        """Return whether a stored tensor has the shape and the type of `place`."""
-        return self._form(name) == (place.shape, place.dtype)
+    def fits(self, name: str, target: Tensor) -> bool:
+        """Return whether a stored tensor has the shape and the type of `target`."""
+        return self._form(name) == (target.shape, target.dtype)
 
-    def read_into(self, name: str, place: Tensor) -> None:
+    def read_into(self, name: str, target: Tensor) -> None:
         """Overwrite a tensor that `fits`, on any device, a few megabytes at a time."""
-        if not place.is_contiguous():
-            place.copy_(self[name])
+        if not target.is_contiguous():
+            target.copy_(self[name])
             return
-        flat = place.detach().view(-1)
-        count = _PIECE_BYTES // place.element_size()
-        buffer = torch.empty(min(count, len(flat)), dtype=place.dtype, device="cpu")
+        flat = target.detach().view(-1)
+        count = _PIECE_BYTES // target.element_size()
+        buffer = torch.empty(min(count, len(flat)), dtype=target.dtype, device="cpu")
         try:
             with self._path.open("rb") as file:
                 if _identity(file.fileno()) != self._identity:

@@ -21,5 +21,5 @@ def is_finite(values: Tensor) -> bool:
 
 
 def raw_bytes(payload: Tensor) -> Tensor:
-    """The payload's memory as flat uint8, without a copy where it is contiguous."""
+    """Return the payload's memory as flat uint8, without a copy where it is contiguous."""
     return payload.detach().contiguous().reshape(-1).view(torch.uint8)

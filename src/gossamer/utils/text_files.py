@@ -1,4 +1,4 @@
-"""Files that users name in recipes, and texts, whichever program saved them."""
+"""Finds the files that users name, and reads their text in any common encoding."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def find_file(given: str | Path, base: Path) -> Path | None:
     user's home.
     """
     path = os.path.expanduser(given)  # noqa: PTH111  # Path's own fails for an unknown user
-    places = (folder / path for folder in (base, Path.cwd()))
-    return next((place.resolve() for place in places if place.exists()), None)
+    candidates = (folder / path for folder in (base, Path.cwd()))
+    return next((candidate.resolve() for candidate in candidates if candidate.exists()), None)
 
 
 def read_text(path: Path) -> str:

@@ -77,7 +77,7 @@ def _parse(value: object, units: dict[str, float], what: str, example: str) -> f
 
 
 def parse_duration(value: object) -> float:
-    """Seconds from "2.355s", "30 ms", "1.5h" or a number of seconds."""
+    """Return seconds from "2.355s", "30 ms", "1.5h" or a number of seconds."""
     seconds = _parse(value, _DURATIONS, "a duration", '"30ms"')
     if abs(seconds) > _DURATION_MAX_S:
         raise ValueError(f"at most {_DURATION_MAX_S:g} s expected; got {value!r}")
@@ -85,7 +85,7 @@ def parse_duration(value: object) -> float:
 
 
 def parse_rate(value: object) -> float:
-    """Bytes per second from "100Mbit/s", "12.5 MB/s" or a number of bytes per second."""
+    """Return bytes per second from "100Mbit/s", "12.5 MB/s" or a number of bytes per second."""
     is_bare = (
         isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
     )
@@ -95,12 +95,12 @@ def parse_rate(value: object) -> float:
 
 
 def parse_size(value: object) -> float:
-    """Bytes from "64MB", "1 GiB" or a number of bytes."""
+    """Return bytes from "64MB", "1 GiB" or a number of bytes."""
     return _parse(value, _SIZES, "a size", '"64MB"')
 
 
 def parse_count(value: object) -> float:
-    """A count from "1.5B" (1.5e9), "300k" or a number."""
+    """Return a count from "1.5B" (1.5e9), "300k" or a number."""
     return _parse(value, _COUNTS, "a count", '"1.5B"')
 
 
@@ -150,12 +150,12 @@ Count = Annotated[float, BeforeValidator(parse_count)]
 
 
 def format_bytes(num_bytes: float) -> str:
-    """ "3.00 GB"; decimal prefixes, as network equipment counts."""
+    """Return a size such as "3 GB", with decimal prefixes, as network equipment counts."""
     return _scaled(num_bytes, "B")
 
 
 def format_count(count: float) -> str:
-    """ "1.50B", "875k"."""
+    """Return a count such as "1.5B" or "875k"."""
     count = _three_digits(count)
     for limit, suffix in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):
         if abs(count) >= limit:
@@ -169,7 +169,7 @@ def format_workers(count: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """ "45.2 s", "3.5 min", "16.0 h", "12.3 d", "2.7 years"; never thousands of days."""
+    """Return a duration such as "45.2 s", "3.5 min" or "2.7 years", never thousands of days."""
     if abs(seconds) >= 1000 * 86400.0:
         return f"{seconds / (365 * 86400.0):,.1f} years"
     for limit, suffix in ((2 * 86400.0, "d"), (3600.0, "h"), (60.0, "min")):
