@@ -15,7 +15,7 @@ import pytest
 
 from test_documented_commands import ROOT, SCRIPT_FOLDERS, understand
 
-PAGE = (ROOT / "docs/how-to/cluster.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/deploy.md").read_text(encoding="utf-8")
 
 # Notes its arguments. Worker 1 is killed once; the coordinator ends when that worker has.
 GOSSAMER = r"""
@@ -88,7 +88,7 @@ def test_the_kubernetes_jobs_start_a_coordinator_and_its_workers(bin_folder: Pat
     assert worker[worker.index("--advertise") + 1] == "10.1.2.3:7701"
 
 
-@pytest.mark.parametrize("place", ["docs/how-to/cluster.md", "examples/own_loop.py"])
+@pytest.mark.parametrize("place", ["docs/how-to/own-loop.md", "examples/own_loop.py"])
 def test_own_loops_join_where_the_coordinator_listens(place: str) -> None:
     text = (ROOT / place).read_text(encoding="utf-8")
     (listens,) = re.findall(r"coordinator --method .*\s+.*--listen (\S+)", text)

@@ -14,7 +14,7 @@ from gossamer.cluster.settings import ClusterSettings
 from gossamer.launch import ray_backend
 from gossamer.launch.resources import Needs, resources_of
 
-TEXT = (Path(__file__).parents[2] / "docs" / "how-to" / "cluster.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).parents[2] / "docs" / "how-to" / "deploy.md").read_text(encoding="utf-8")
 
 
 def examples(language: str) -> list[str]:
