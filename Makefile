@@ -1,17 +1,23 @@
 # `make demo` and `make test` need nothing but Python 3.11 or newer: they make .venv themselves,
-# and again when pyproject.toml or constraints.txt have changed.
+# and again when pyproject.toml or constraints.txt have changed. The demo installs only what it
+# needs; the other targets add everything for development.
 
 PYTHON ?= python3
 BIN := .venv/bin
 STAMP := .venv/.made
+DEMO_STAMP := .venv/.made-for-demo
+PYTEST := $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 
-.PHONY: demo test lint docs format environment constraints data clean
+.PHONY: help demo test quick lint docs format environment constraints data clean
 .DEFAULT_GOAL := help
+# Two installations into .venv must not overlap.
+.NOTPARALLEL:
 
 help:
 	@echo 'make demo         train on the shipped text with five methods and compare them'
 	@echo 'make test         the whole test suite'
+	@echo 'make quick        the tests that start no processes'
 	@echo 'make lint         ruff and mypy'
 	@echo 'make docs         the documentation site, in build/docs/site'
 	@echo 'make format       let ruff rewrite the sources'
@@ -19,7 +25,8 @@ help:
 	@echo 'make environment  only make .venv, with the versions of constraints.txt'
 	@echo 'make constraints  pin what is installed in .venv now'
 
-demo: $(STAMP)
+# A complete .venv serves the demo too.
+demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 	$(BIN)/gossamer demo
 
 # Hundreds of processes import the package. Without compiled files each would compile it again.
@@ -27,7 +34,10 @@ demo: $(STAMP)
 # conftest.py gives them: a file's tests share Ray's nodes, imports and reference runs.
 test: $(STAMP)
 	$(BIN)/python -m compileall -q src
-	$(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder
+	$(PYTEST)
+
+quick: $(STAMP)
+	$(PYTEST) -m 'not processes'
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
@@ -43,13 +53,17 @@ format: $(STAMP)
 
 environment: $(STAMP)
 
-$(STAMP): pyproject.toml constraints.txt
+# plotext draws the demo's curves in the terminal.
+$(DEMO_STAMP): PACKAGES := -e . plotext
+$(STAMP): PACKAGES := -e '.[dev,docs]'
+
+$(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo 'Gossamer needs Python 3.11 or newer; $(PYTHON) is' "$$($(PYTHON) --version 2>&1)."; \
 	  echo 'Name another one: make PYTHON=/path/to/python3.12 ...'; exit 1; } >&2
 	@echo 'Making .venv (torch is large: this takes a few minutes the first time)'
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[dev,docs]' || { \
+	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(PACKAGES) || { \
 	  echo 'pip could not install what Gossamer needs: its last lines say why. It needs the network'; \
 	  echo '(or PIP_FIND_LINKS=FOLDER with the packages) and some gigabytes of disk.'; \
 	  exit 1; } >&2
