@@ -41,7 +41,7 @@ NAVIGATION = {
     "Explanation": ("docs/explanation/*.md", "ARCHITECTURE.md"),
     "Methods": (f"{METHOD_PAGES}/*.md",),
     "Reference": (f"{REFERENCE}/*.md", "docs/glossary.md"),
-    "Results": ("docs/papers/*.md", "LOG.md"),
+    "Results": ("docs/performance.md", "docs/papers/*.md"),
     "Project": ("CHANGELOG.md", "CONTRIBUTING.md"),
 }
 
