@@ -51,8 +51,12 @@ _ALIKE = (
     *("seed", "task.settings.seed", "train.device"),
     *("run.threads", "run.checkpoint_every", "run.track", "run.tape"),
 )
-_SPIKE, _BEFORE = 1.05, 5  # a loss this many times the median of so many rounds before
-_NOISE, _NOISY = 5.0, 30  # and above it by so many usual changes of the last rounds, so many
+# A spike is a loss of _SPIKE times the median of the _BEFORE rounds before it, which also exceeds
+# that median by _NOISE times the median change in the last _NOISY rounds.
+_SPIKE = 1.05
+_BEFORE = 5
+_NOISE = 5.0
+_NOISY = 30
 
 
 class Span(NamedTuple):
