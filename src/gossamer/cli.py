@@ -124,7 +124,8 @@ app.add_typer(planning, name="plan", rich_help_panel=SIMULATING)
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        torch, python = version("torch"), platform.python_version()
+        torch = version("torch")
+        python = platform.python_version()
         typer.echo(f"gossamer {package.__version__} (torch {torch}, Python {python})")
         raise typer.Exit
 

@@ -211,7 +211,8 @@ def _mean_of_files(files: Sequence[Path]) -> dict[str, Tensor]:
 
 def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
     """Export the average that the run has written at its end."""
-    summary, state = run.summary(), run.averaged_model()
+    summary = run.summary()
+    state = run.averaged_model()
     try:
         engine = None if run.exported.is_dir() and recipe is None else _engine_of(run, recipe)
     except ConfigError:

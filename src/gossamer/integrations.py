@@ -121,7 +121,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         before its first step, and needs more if the run has gone back to a checkpoint. After the
         error `gossamer launch` starts the program again.
         """
-        is_over, run = self._run.over, self._run
+        is_over = self._run.over
+        run = self._run
         self._leave()
         if is_over:
             return

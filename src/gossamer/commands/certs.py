@@ -68,7 +68,8 @@ def certs(
     with needs_extra("cluster", "making certificates"):
         from gossamer.cluster.net import certs as authority
 
-    names, hosts = list(dict.fromkeys(revoke or [])), host or []
+    names = list(dict.fromkeys(revoke or []))
+    hosts = host or []
     if workers is None and (extend or not names):
         raise ConfigError("--workers is missing; give the number of workers, such as --workers 8")
     authority.check_revocable(names)

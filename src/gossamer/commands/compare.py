@@ -243,7 +243,8 @@ def _suitable(base: Recipe) -> list[str]:
     from gossamer.recipe.loading import variant
     from gossamer.recipe.validation import prepare
 
-    found, refused = [], dict[str, str]()
+    found = []
+    refused = dict[str, str]()
     for name in all_methods():
         try:
             prepare(variant(base, name))

@@ -88,7 +88,8 @@ def init(
     chosen = kind or (stem if stem in KINDS else "text")
     if chosen not in KINDS:
         raise ConfigError(f"--kind {chosen!r}: unknown; {nearest(chosen, KINDS)}")
-    about, recipe = KINDS[chosen], Path(f"{stem}.toml")
+    about = KINDS[chosen]
+    recipe = Path(f"{stem}.toml")
     if recipe.name == ".toml":
         raise ConfigError(f"{name!r} names no recipe; give a NAME, such as my-run")
     if recipe.parent != Path() and not recipe.parent.is_dir():

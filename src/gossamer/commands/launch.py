@@ -241,7 +241,8 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     )
     prepare(asked)
     job = job_of(asked)
-    syncers, workers = asked.method.num_syncers, folder.recipe().train.workers
+    syncers = asked.method.num_syncers
+    workers = folder.recipe().train.workers
     if syncers and asked.train.workers != workers:
         raise ConfigError(
             f"a run of {asked.method.name} can only be resumed with as many workers as it had, "
@@ -288,7 +289,8 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
     from gossamer.launch.resources import Needs, resources_of
     from gossamer.launch.session import follow
 
-    recipe, folder = plan.recipe, plan.folder
+    recipe = plan.recipe
+    folder = plan.folder
     threads = recipe.run.threads or 1
     workers = recipe.train.workers
     torch.set_num_threads(threads)
@@ -351,7 +353,8 @@ def _check_local(recipe: Recipe) -> None:
     from gossamer.cluster.net.certs import peer_name
     from gossamer.deployment import credentials_of
 
-    workers, cluster = recipe.train.workers, recipe.cluster
+    workers = recipe.train.workers
+    cluster = recipe.cluster
     peer_ids = range(workers + recipe.method.num_syncers)
     host, port = split_address(cluster.listen)
     if is_wildcard(host):

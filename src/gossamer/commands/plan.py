@@ -243,7 +243,8 @@ def _recommendation_lines(
     from gossamer.plan.decision import faster_without_loss
     from gossamer.utils.units import format_bytes, format_count, format_duration
 
-    best, first = decision.best, decision.sites[0]
+    best = decision.best
+    first = decision.sites[0]
     lines = []
     if decision.stays_alone:
         first = next(site for site in decision.sites if site.fits)
@@ -445,7 +446,8 @@ def _utilizations(
     cells = [(changed, name, 1.0) for name in names for changed in questions]
     results = run_cells(estimate_or_reason, cells, jobs=cores_to_fork_on(), label="sweep")
     rows = [results[i : i + len(values)] for i in range(0, len(results), len(values))]
-    found, refused = dict[str, list[float]](), dict[str, str]()
+    found = dict[str, list[float]]()
+    refused = dict[str, str]()
     for name, row in zip(names, rows, strict=True):
         if reasons := [result for result in row if isinstance(result, str)]:
             refused[name] = reasons[0]

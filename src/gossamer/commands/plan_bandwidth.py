@@ -59,7 +59,8 @@ def findings(content: dict[str, Any]) -> list[Findings]:
     from gossamer.reproduce.bandwidth import FITTED, OF_EXPERIMENTS, SETTINGS
 
     *tables, last = (_table(setting, content["cells"]) for setting in SETTINGS)
-    worst, fitted = content["largest_deviation"], FITTED["bf16"]
+    worst = content["largest_deviation"]
+    fitted = FITTED["bf16"]
     remarks = (
         f"Largest deviation from the paper: {worst['deviation']:+.1%}, {worst['system']} at "
         f"{worst['utilization']:.0%}, {worst['sites']} sites and steps of "

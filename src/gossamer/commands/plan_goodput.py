@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from gossamer.reproduce.goodput import Cell, Measured
 
 _MEASURES = ("goodput", "uptime")
-_STEP_TIME, _LEARNER_STEPS = "10s", 8000
+_STEP_TIME = "10s"
+_LEARNER_STEPS = 8000
 
 
 def plan_goodput(

@@ -84,7 +84,8 @@ def _table(plan: RoundPlan) -> Table:
 
 
 def _conclusions(plan: RoundPlan) -> list[str]:
-    ratio, crossover = plan.asgd_over_mixvr, plan.crossover_workers
+    ratio = plan.asgd_over_mixvr
+    crossover = plan.crossover_workers
     lines = [
         f"Fewest rounds: {plan.needs[0].method}. Crossover M = N^(1/4) = {crossover:.4g}: with "
         f"fewer workers local_mixvr needs fewer rounds than minibatch_asgd, with more it needs "

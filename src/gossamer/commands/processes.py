@@ -341,7 +341,8 @@ def connection_of(
 
 def _check_index(recipe: Recipe, index: int | None) -> None:
     """Raise `ConfigError` for the index of a worker that the recipe's run cannot have."""
-    workers, method = recipe.train.workers, recipe.method
+    workers = recipe.train.workers
+    method = recipe.method
     first_newcomer = workers + method.num_syncers
     if (
         index is None
@@ -421,7 +422,8 @@ def _report_result(process: Process, summary: dict[str, Any], *, tied: bool, jso
 
 async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
     """Run a process until it ends, or a signal (or the launcher's end) stops it."""
-    loop, main = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    main = asyncio.current_task()
     assert main is not None
 
     def stop() -> None:

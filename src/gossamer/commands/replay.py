@@ -264,7 +264,8 @@ def _mismatch_message(summary: dict[str, Any]) -> str:
 
 def _print_events(taped: TapedRun, *, json: bool) -> None:
     """Print the events of a run whose training cannot be replayed."""
-    lines, faults = taped.happenings(), [fault.told for fault in taped.faults]
+    lines = taped.happenings()
+    faults = [fault.told for fault in taped.faults]
     if json:
         print_json({"course": lines, "faults": faults})
         return

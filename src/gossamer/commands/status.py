@@ -128,7 +128,8 @@ def _certificates_of(folder: Path) -> Path | None:
     """Return the certificates that the recipe of a launched run names, or that of a program."""
     if (folder / "certs").is_dir():  # made for this run, by `gossamer launch`
         return folder / "certs"
-    named, config = None, folder / "config.toml"
+    named = None
+    config = folder / "config.toml"
     if (folder / PROGRAM_JSON).is_file():
         from gossamer.launch.program_session import LaunchedProgram
         from gossamer.report.run_folder import read_json_object

@@ -81,7 +81,8 @@ def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
     from gossamer.commands.status import ask
 
     (address,) = runs
-    followed, one_at_a_time = FollowedRun(address), threading.Lock()
+    followed = FollowedRun(address)
+    one_at_a_time = threading.Lock()
 
     def newest() -> Page:
         with one_at_a_time:

@@ -104,7 +104,8 @@ class Runner:
         The processes stay for several runs, as importing torch takes seconds.
         """
         context = multiprocessing.get_context("spawn")
-        halt, num_processes = context.Event(), min(self.jobs, len(left))
+        halt = context.Event()
+        num_processes = min(self.jobs, len(left))
         pipes = [context.Pipe(duplex=False) for _ in range(num_processes)]
         initial = halt, [writer for _, writer in pipes], context.Value("i", 0)
         news = ProgressReader([reader for reader, _ in pipes])
@@ -266,7 +267,8 @@ def _prepared(recipe: Recipe, *, is_plan: bool) -> Prepared:
     fragments have another share of a large model than of a small one.
     """
     prepared = prepare(recipe)
-    size, task = recipe.timing.parameters, prepared.task
+    size = recipe.timing.parameters
+    task = prepared.task
     if not is_plan or size is None or not isinstance(task, SequenceTask):
         return prepared
     model = planned_model(size)
@@ -295,7 +297,8 @@ def run_entry(
     An error that it would end with again is recorded in its folder. Raises `ConfigError` for what
     shows to be wrong only now, and `Interrupted` where it was stopped.
     """
-    folder, checkpoint = comparison.folder_of(entry), None
+    folder = comparison.folder_of(entry)
+    checkpoint = None
     if folder.latest_checkpoint() is not None:
         checkpoint = folder.reopen()
     else:

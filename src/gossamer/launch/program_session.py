@@ -141,7 +141,8 @@ def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
 
 def run_program(plan: ProgramPlan) -> dict[str, Any]:
     """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
-    asked, folder = plan.asked, plan.folder
+    asked = plan.asked
+    folder = plan.folder
     recipe, _ = asked.resolved()
     lock = FolderLock(folder)
     try:

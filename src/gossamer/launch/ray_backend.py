@@ -147,7 +147,8 @@ class RayStarter:
 
     def _no_room_message(self, needs: Mapping[str, int]) -> str:
         """Return the warning for a process that Ray has not placed yet."""
-        free, all_there = self._ray.available_resources(), self._ray.cluster_resources()
+        free = self._ray.available_resources()
+        all_there = self._ray.cluster_resources()
         found = [f"{free.get(kind, 0):g} of {all_there.get(kind, 0):g} {kind}" for kind in needs]
         return (
             f"Ray has not placed it yet: it needs {_listed(needs)}, as one of {len(self._needs)} "

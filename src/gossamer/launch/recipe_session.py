@@ -90,7 +90,8 @@ class RecipeSession(Session):
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
-        folder, num_workers = self._plan.folder.path.resolve(), len(self._workers)
+        folder = self._plan.folder.path.resolve()
+        num_workers = len(self._workers)
         role: Role = "worker" if peer_id < num_workers else "syncer"
         index = peer_id if role == "worker" else peer_id - num_workers
         own = worker_folder(folder, index) if role == "worker" else syncer_folder(folder, index)
@@ -303,7 +304,8 @@ def _check_room(job: Job, device: torch.device) -> None:
     """Raise `ConfigError` unless the device has room for the model and a vector to evaluate."""
     with torch.device("meta"):
         layout = ParameterLayout.of(job.task.build())
-    free, needed = free_bytes(device)[device.type], 2 * layout.numel * layout.dtype.itemsize
+    free = free_bytes(device)[device.type]
+    needed = 2 * layout.numel * layout.dtype.itemsize
     if free is not None and free < needed:
         raise ConfigError(
             f"{device} has {format_bytes(free)} free, and it takes {format_bytes(needed)}"

@@ -80,7 +80,8 @@ def resources_of(
     with ray_cluster() as ray:
         if needs.gpus is None:
             needs = replace(needs, gpus=gpus_for(ray, needs.device, at_once=needs.workers))
-        listen, own = cluster.coordinator, address_among(ray)
+        listen = cluster.coordinator
+        own = address_among(ray)
         if own is not None and is_loopback(split_address(listen)[0]):
             if listen != ClusterSettings().coordinator:
                 raise ConfigError(
@@ -121,7 +122,8 @@ def _assign_gpus(needs: Needs) -> Devices:
     devices = [str(n) for n in numbers] if seen is None else [d for d in seen.split(",") if d]
     if needs.gpus is None:
         return lambda peer_id: devices[peer_id % len(devices)] if len(devices) > 1 else None
-    each, wanted = needs.gpus, needs.gpus * needs.workers
+    each = needs.gpus
+    wanted = needs.gpus * needs.workers
     if wanted > len(devices):
         raise ConfigError(
             f"--gpus {each}: {needs.workers} workers need {wanted}, and this machine has "

@@ -185,7 +185,8 @@ class Session(ABC):
 
     def _missing_process(self) -> str:
         """Return the name of a needed process that is no longer restarted; "" if there is none."""
-        membership, supervised = self._coordinator.membership, self._supervisor.workers
+        membership = self._coordinator.membership
+        supervised = self._supervisor.workers
         given_up = [peer_id for peer_id, record in supervised.items() if record.state == "given up"]
         if not given_up or membership.phase != "gathering" or self._is_stopped:
             return ""

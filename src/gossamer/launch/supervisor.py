@@ -143,7 +143,8 @@ class Supervisor:
         return late
 
     async def _run_with_restarts(self, worker: int) -> None:
-        loop, record = asyncio.get_running_loop(), self.workers[worker]
+        loop = asyncio.get_running_loop()
+        record = self.workers[worker]
         while not self._stopping.is_set():
             began_s = loop.time()
             process = await self._starter(worker, self._emit)
@@ -175,7 +176,8 @@ class Supervisor:
                 self._emit(worker, "given_up", died)
                 return
             pause_s = self._pauses_s[min(record.restarts, len(self._pauses_s) - 1)]
-            record.state, record.restarts = "pausing", record.restarts + 1
+            record.state = "pausing"
+            record.restarts = record.restarts + 1
             left = self._restarts - record.restarts
             self._emit(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
             with contextlib.suppress(TimeoutError):

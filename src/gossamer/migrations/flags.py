@@ -13,7 +13,8 @@ def report_files(
     """Return `--out` and `--png` of `gossamer report`, given `--plots` or a folder as `--out`."""
     folder = run
     if out is not None and not out.suffix:
-        folder, out = out, out / "report.html"
+        folder = out
+        out = out / "report.html"
         tell(f"--out now names the page itself: --out {out}")
     if plots:
         tell("--plots is now --out FILE.html with --png FILE.png")

@@ -21,7 +21,8 @@ def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict
     Args:
         header: of the run that is to resume from it.
     """
-    begun, later = document["begun"], document["later"]
+    begun = document["begun"]
+    later = document["later"]
     # It was part of the settings of runs with syncers, and now is of those with crashes.
     saved = {k: v for k, v in upgrade_identity(document["header"]).items() if k != _EVERY}
     places = _places(document)
@@ -56,7 +57,8 @@ def upgrade_place(
 
 
 def _places(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    now_ns, index = document["time_ns"], document["round"]
+    now_ns = document["time_ns"]
+    index = document["round"]
     blank = _NO_PROGRESS | {
         "syncer": False,
         "time_ns": now_ns,
@@ -81,7 +83,8 @@ def _places(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 def _membership(document: dict[str, Any], places: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Return a coordinator's state. The first release simulated none, and kept only the members."""
-    index, log = document["round"], document["begun"]["members"]
+    index = document["round"]
+    log = document["begun"]["members"]
     absent = {int(worker) for worker in document["begun"]["absent"]}
     seats = [_member_record(int(p), saved["syncer"], index) for p, saved in places.items()]
     for worker in absent:

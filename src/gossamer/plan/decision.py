@@ -225,7 +225,8 @@ def _with_steps(
 ) -> RunEstimate:
     if found.inner_steps != question.inner_steps:  # it communicates in every step anyway
         return found
-    size, sites = question.model().num_parameters, question.num_sites
+    size = question.model().num_parameters
+    sites = question.num_sites
     return replace(
         found,
         inner_steps=steps,

@@ -209,7 +209,8 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        position, lines = re.search(r"at line (\d+)", str(error)), text.split("\n")
+        position = re.search(r"at line (\d+)", str(error))
+        lines = text.split("\n")
         line = f": {lines[int(position[1]) - 1]!r}" if position else ""
         raise ConfigError(f"{str(path)!r} is not valid TOML: {error}{line}") from None
 

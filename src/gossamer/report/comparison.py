@@ -320,7 +320,8 @@ def is_comparison(path: Path) -> bool:
 
 
 def _unique(name: str, taken: Sequence[str]) -> str:
-    candidate, number = name, 1
+    candidate = name
+    number = 1
     while candidate in taken:
         number += 1
         candidate = f"{name}-{number}"

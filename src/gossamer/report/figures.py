@@ -96,7 +96,8 @@ def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
     unit = unit_for(axis.units, [far])
     for found in columns.values():
         found["x"] = found["x"] / unit.size
-    near, num_drawn = side_by_side(columns), sum(len(found["x"]) > 0 for found in columns.values())
+    near = side_by_side(columns)
+    num_drawn = sum(len(found["x"]) > 0 for found in columns.values())
     reach = max(found["x"][-1] for found in near.values()) if len(near) < num_drawn else None
     label = axis.label.format(unit.name)
     return Plot(
@@ -272,7 +273,8 @@ def disagreement_plots(records: Sequence[Record]) -> dict[str, Plot]:
 def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
     columns: dict[str, Columns] = {}
     for record in records:
-        points, spikes = record.points(key), {point.round for point in record.spikes()}
+        points = record.points(key)
+        spikes = {point.round for point in record.spikes()}
         near = [p for p in points if any(p.round - 1 <= spike <= p.round for spike in spikes)]
         for name, found in ((record.label, points), (f"{_SPIKES}{record.label}", near)):
             if not found:

@@ -77,7 +77,8 @@ class FollowedRun:
             self._before[index] = time_s, worker
             if not worker["alive"] or time_s == before_s:
                 continue
-            left_s, times = time_s - before_s, {}
+            left_s = time_s - before_s
+            times = {}
             for key in ("blocked_s", "hidden_s"):
                 times[key] = min(max(0.0, worker[key] - before[key]), left_s)
                 left_s -= times[key]

@@ -172,7 +172,8 @@ class Record:
         over_s = max((event["time_s"] for event in self.events if "time_s" in event), default=0.0)
         lost: dict[int, float] = {}
         for event in self.events:
-            worker, kind = event.get("worker"), event["kind"]
+            worker = event.get("worker")
+            kind = event["kind"]
             if worker is None or "time_s" not in event:
                 continue
             if kind == "lost" and event.get("cause") not in IN_ORDER:

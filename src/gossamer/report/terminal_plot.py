@@ -8,7 +8,8 @@ from gossamer.report.plots import OVER_TIME, Columns, Points, side_by_side
 from gossamer.report.tables import unit_for
 from gossamer.utils.shell import needs_extra
 
-_HEIGHT, _WIDTH_MAX = 18, 100
+_HEIGHT = 18
+_WIDTH_MAX = 100
 _COLOURS = ("orange", "blue+", "green+", "magenta+", "red+", "yellow", "cyan+")
 _MARKS = "abcdefghijklmnopqrstuvwxyz"  # where there are no colours to tell curves apart
 

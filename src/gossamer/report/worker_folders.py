@@ -21,7 +21,8 @@ def worker_folders(folder: Path) -> list[Path]:
 def worker_row(folder: Path) -> dict[str, Any]:
     """Return a worker's line of the table, as far as it has come."""
     run = RunFolder(folder)
-    rounds, start = run.events("round"), run.events("start")[-1]
+    rounds = run.events("round")
+    start = run.events("start")[-1]
     last = rounds[-1] if rounds else {}
     totals = last.get("totals", {})
     summary = read_json_object(folder / SUMMARY) if run.is_finished else {}

@@ -71,7 +71,8 @@ class PlannedRun:
         recipe = self.recipe
         parts = (recipe.task, recipe.network, recipe.timing, recipe.faults)
         decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
-        train, method = recipe.train.identity(), recipe.method.identity()
+        train = recipe.train.identity()
+        method = recipe.method.identity()
         text = json.dumps([recipe.task.name, *decides, train, method, recipe.seed], sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
@@ -311,7 +312,8 @@ def run_comparison(
 
     Raises `Interrupted` where `stop` is requested; the same call continues from there.
     """
-    is_batched, threads = comparison.recipe.run.batched, comparison.recipe.run.threads
+    is_batched = comparison.recipe.run.batched
+    threads = comparison.recipe.run.threads
     if threads is not None:
         torch.set_num_threads(threads)
     if comparison.ready():

@@ -36,7 +36,8 @@ def listening(listener: Callable[[], None]) -> Iterator[None]:
 @contextmanager
 def beating_while_written(folder: Path) -> Iterator[None]:
     """Beat whenever the files in `folder` have changed, as another library writes them."""
-    listener, ended = _listener.get(), threading.Event()
+    listener = _listener.get()
+    ended = threading.Event()
 
     def watch(listener: Callable[[], None]) -> None:
         before: list[tuple[int, int]] = []

@@ -17,7 +17,8 @@ from gossamer.errors import ConfigError
 
 def gossamer_command(*arguments: str | Path) -> str:
     """Return a `gossamer` command line that starts this very installation."""
-    started, python = Path(sys.argv[0]), Path(sys.executable)
+    started = Path(sys.argv[0])
+    python = Path(sys.executable)
     script = started if started.name == "gossamer" else python.with_name("gossamer")
     program = _typed(script) if script.is_file() else f"{_typed(python)} -m gossamer"
     return " ".join([program, *(shlex.quote(str(argument)) for argument in arguments)])
