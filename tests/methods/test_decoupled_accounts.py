@@ -23,7 +23,7 @@ from harnesses.decoupled_cases import random_case
 @example(seed=109)  # an update without the learner comes between its answer and the merge of it
 @example(seed=54)  # a learner joins again, and its donor is lost before it can give its state
 def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
-    """`benchmarks/decoupled_soak.py` does the same by the thousand."""
+    """`tests/stress/decoupled_soak.py` does the same by the thousand."""
     random_case(seed).run()
 
 

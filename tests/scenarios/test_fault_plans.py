@@ -1,6 +1,6 @@
 """Random fault plans: what must hold after each, and that they find defects of the past.
 
-`benchmarks/fault_plans.py` runs them by the thousand, and one alone with its plan.
+`tests/stress/fault_plans.py` runs them by the thousand, and one alone with its plan.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
         try:
             random_fault_case(seed).verify()
         except InvariantViolated as error:
-            again = f"python benchmarks/fault_plans.py --seeds {seed}-{seed}"
+            again = f"python tests/stress/fault_plans.py --seeds {seed}-{seed}"
             raise AssertionError(f"{error}: {again}") from error
 
 

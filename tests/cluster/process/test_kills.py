@@ -1,4 +1,4 @@
-"""A few lives of runs of which everything is killed at once; `benchmarks/kill_everything.py` has
+"""A few lives of runs of which everything is killed at once; `tests/stress/kill_everything.py` has
 hundreds, at random moments.
 """
 
