@@ -37,6 +37,7 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.measure.settings import Measure
+from gossamer.membership.spec import RunSettings
 from gossamer.methods import build_method
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
@@ -90,13 +91,18 @@ def make_job(options: dict[str, Any]) -> Job:
         method=build_method(options["method"], {"inner_steps": options["inner_steps"]}),
         task=Cheap(options["parameters"]),
         training=Training(
-            workers=options["workers"], rounds=options["rounds"], optimizer="sgd",
-            learning_rate=1e-4, schedule="constant", clip_norm=0, weight_decay=0,
+            workers=options["workers"],
+            rounds=options["rounds"],
+            optimizer="sgd",
+            learning_rate=1e-4,
+            schedule="constant",
+            clip_norm=0,
+            weight_decay=0,
         ),
-        deadline_s=options.get("deadline_s", 60.0),
         step_time_s=options["step_time_s"],
         checkpoint_every=0,
-    )  # fmt: skip
+        settings=RunSettings(deadline_s=options.get("deadline_s", 60.0)),
+    )
 
 
 def tell(kind: str, fields: dict[str, Any]) -> None:

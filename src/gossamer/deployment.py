@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gossamer.cluster.job import DEADLINE_S, Job
+from gossamer.cluster.job import Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
+from gossamer.membership.spec import DEADLINE_S, RunSettings
 from gossamer.recipe.loading import Recipe, recipe_tables
 from gossamer.utils.files import digest_of_files
 
@@ -15,19 +16,28 @@ if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials
 
 
+def settings_of(recipe: Recipe) -> RunSettings:
+    """Return the settings that all processes of a recipe's cluster run share."""
+    deadline_s = recipe.network.deadline
+    return RunSettings(
+        seed=recipe.seed,
+        deadline_s=DEADLINE_S if deadline_s is None else deadline_s,
+        keepalive_s=recipe.network.keepalive,
+        rejoin_moments=recipe.faults.rejoin_moments,
+        founding=recipe.cluster,
+    )
+
+
 def job_of(recipe: Recipe) -> Job:
     """Return the job that all processes must agree on. Raises `ConfigError` for unusable data."""
-    deadline_s, saved = recipe.network.deadline, recipe.run.checkpoint_every
+    saved = recipe.run.checkpoint_every
     tables = recipe_tables(recipe)
     return Job(
         method=recipe.method,
         task=recipe.task.build(recipe.train),
         training=recipe.train,
-        seed=recipe.seed,
-        deadline_s=DEADLINE_S if deadline_s is None else deadline_s,
-        keepalive_s=recipe.network.keepalive,
+        settings=settings_of(recipe),
         step_time_s=recipe.timing.step_time if recipe.run.play else 0.0,
-        rejoin_moments=recipe.faults.rejoin_moments,
         checkpoint_every=1 if saved is None else saved,
         about_task=_about_task(recipe),
         tape=recipe.run.tape,

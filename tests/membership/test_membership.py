@@ -25,7 +25,8 @@ from gossamer.membership.protocol import (
     WatchRequest,
 )
 from gossamer.membership.records import MemberRecord, choose_donor, choose_round
-from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSpec
+from gossamer.membership.settings import FoundingSettings
+from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSettings, RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of, status_of, view_of
 
@@ -39,9 +40,17 @@ class Rig:
     After each event `check` looks whether all rules still hold.
     """
 
-    def __init__(self, num_workers: int, **given: Any) -> None:
-        plan = {"num_rounds": 1000, "deadline_s": DEADLINE_S, **given}
-        self.plan = RunSpec(num_workers=num_workers, **plan)
+    def __init__(
+        self,
+        num_workers: int,
+        *,
+        num_rounds: int = 1000,
+        num_syncers: int = 0,
+        takes_newcomers: bool = False,
+        **founding: Any,
+    ) -> None:
+        settings = RunSettings(deadline_s=DEADLINE_S, founding=FoundingSettings(**founding))
+        self.plan = RunSpec(num_workers, num_rounds, settings, num_syncers, takes_newcomers)
         self.now = 50.0
         self.members = Membership(self.plan, RUN, now_s=self.now)
         self.nonces = itertools.count()
@@ -263,7 +272,7 @@ class Rig:
                 assert entry.round >= members.log.newest_started + 2
                 assert seat.worker in members.log.of_round(entry.round).workers
                 assert seat.worker not in members.log.present(entry.round - 1).workers
-        assert all(joiners <= members.plan.joiners_per_donor for joiners in load.values())
+        assert all(joiners <= members.plan.founding.joiners_per_donor for joiners in load.values())
 
 
 EVENTS = ("enter", "step", "kill", "hang", "cut", "reassign", "leave")
@@ -356,7 +365,7 @@ def test_a_single_worker_is_a_cluster() -> None:
 
 
 def test_fewer_may_begin_after_a_while() -> None:
-    rig = Rig(4, min_workers=2, start_timeout_s=30.0)
+    rig = Rig(4, min_workers=2, start_timeout=30.0)
     rig.enter(3)
     rig.wait(40.0)
     assert rig.members.phase == "gathering"  # two are too few for one
@@ -370,7 +379,7 @@ def test_fewer_may_begin_after_a_while() -> None:
 
 def test_fewer_do_not_go_on_from_checkpoints_while_others_may_still_train() -> None:
     """The store is lost, and a worker with an old checkpoint is the first to come."""
-    rig = Rig(3, min_workers=1, start_timeout_s=0.0)
+    rig = Rig(3, min_workers=1, start_timeout=0.0)
     rig.members = Membership(rig.plan, RUN, base=7, now_s=rig.now)
     rig.enter(1, (2,))
     rig.wait(10.0)
@@ -679,8 +688,12 @@ def test_one_that_is_silent_is_given_up_after_the_runs_own_keepalive() -> None:
 
 def test_a_keepalive_without_effect_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"down for 40 s, .* after a deadline of 30 s; set"):
-        RunSpec(num_workers=2, num_rounds=1, deadline_s=30.0, keepalive_s=40.0)
-    RunSpec(num_workers=2, num_rounds=1, deadline_s=1.0)  # the default fits any deadline
+        RunSpec(
+            num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=30.0, keepalive_s=40.0)
+        )
+    RunSpec(
+        num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=1.0)
+    )  # the default fits any deadline
 
 
 def test_one_that_ends_while_its_connection_is_lost_is_dialled_until_that_is_known() -> None:
@@ -860,7 +873,14 @@ def test_choosing_a_donor_over_all_small_cases() -> None:
             s for s in seats if s.phase == "running" and s.attached and s.round_started >= 4
         ]  # fmt: skip
         expected = max(able, key=lambda s: (s.round_started, -s.worker)).worker if able else None
-        choice = choose_donor([*seats, joiner], joiner, RunSpec(2, 20, 8.0, joiners_per_donor=1), 5)
+        choice = choose_donor(
+            [*seats, joiner],
+            joiner,
+            RunSpec(
+                2, 20, RunSettings(deadline_s=8.0, founding=FoundingSettings(joiners_per_donor=1))
+            ),
+            5,
+        )
         assert choice == (None if expected is None else (expected, 7))
 
 
@@ -890,7 +910,7 @@ def test_the_round_to_go_on_from(checkpoints: list[tuple[int, ...]], expected: i
 def test_what_the_run_has_left_behind_is_not_gone_back_to(new_store: bool) -> None:
     """A generation counts before the round, whoever has more or later rounds of an earlier one."""
     rig = begun(3)
-    whole, fewer = rig.plan, Rig(3, min_workers=2, start_timeout_s=0.0).plan
+    whole, fewer = rig.plan, Rig(3, min_workers=2, start_timeout=0.0).plan
     assert {seat.entry.generation for seat in rig.members.seats} == {0}
     for worker in range(3):
         rig.kill(worker)
@@ -1189,7 +1209,9 @@ def test_a_view_that_does_not_fit_the_run_is_refused() -> None:
     rig = begun(3)
     with pytest.raises(EventRefused, match="does not fit a run of 2 processes"):
         rebuild(
-            RunSpec(num_workers=2, num_rounds=9, deadline_s=1.0), view_of(rig.members), now_s=0.0
+            RunSpec(num_workers=2, num_rounds=9, settings=RunSettings(deadline_s=1.0)),
+            view_of(rig.members),
+            now_s=0.0,
         )
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cluster.job import Job
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
@@ -124,3 +127,13 @@ def test_flags_of_report(tmp_path: Path) -> None:
     assert cli.run(["report", str(run), "--plots", "--out", str(tmp_path / "pages")]) == 0
     written = {path.name for path in (tmp_path / "pages").iterdir()}
     assert written == {"report.html", "loss_over_time.png"}
+
+
+def test_a_job_takes_the_settings_of_its_run_singly() -> None:
+    given: list[Any] = [gm.DiLoCo(), TinyMLP(), gm.Training(workers=2), 7, 30.0]
+    named: dict[str, Any] = {"rejoin_moments": "keep", "checkpoint_every": 4}
+    job = Job(*given, **named)
+    assert (job.seed, job.deadline_s, job.moments, job.checkpoint_every) == (7, 30.0, "keep", 4)
+    named = {"keepalive_s": 2.0}
+    changed = replace(job, **named).configuration
+    assert changed == {**job.configuration, "keepalive_s": 2.0}

@@ -18,6 +18,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.membership.spec import RunSettings
 from gossamer.methods import METHODS, LocalSGD
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
@@ -55,7 +56,12 @@ CRASH = CrashAt(worker=1, start=0.25, return_after=0.1)
 def job_of(name: str, **training: Any) -> Job:
     method = METHODS[name](**{"inner_steps": INNER_STEPS, **HYPERPARAMETERS.get(name, {})})
     settings = {"workers": WORKERS, "rounds": ROUNDS, "learning_rate": 0.02, **training}
-    return Job(method=method, task=TinyMLP(num_hidden=8), training=Training(**settings), seed=3)
+    return Job(
+        method=method,
+        task=TinyMLP(num_hidden=8),
+        training=Training(**settings),
+        settings=RunSettings(seed=3),
+    )
 
 
 def simulated(
@@ -117,7 +123,9 @@ def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
 ) -> None:
     """Learners of earlier releases did not estimate the count, and their tapes have no flag."""
     tokens = WORKERS * ROUNDS * INNER_STEPS * 2 * TinyMLP().units_per_batch
-    job = replace(job_of("decoupled_diloco", tokens=tokens), deadline_s=0.5)
+    job = replace(
+        job_of("decoupled_diloco", tokens=tokens), settings=RunSettings(seed=3, deadline_s=0.5)
+    )
     away = Faults(crashes=[CrashAt(worker=WORKERS, start=0.4, return_after=1.2)])
     with monkeypatch.context() as release:
         release.setattr(WorkerContext, "estimates_tokens", estimates)
@@ -158,7 +166,12 @@ def test_a_worker_that_the_others_went_on_without_can_be_replayed(run: Path) -> 
     """A link fails during the vote on an average: its method ends with an error."""
     training = Training(workers=4, rounds=6)
     task = partial(Quadratic, num_workers=4, num_parameters=30)
-    job = Job(method=LocalSGD(inner_steps=2), task=task(), training=training, deadline_s=20)
+    job = Job(
+        method=LocalSGD(inner_steps=2),
+        task=task(),
+        training=training,
+        settings=RunSettings(deadline_s=20),
+    )
     parameters = simulate(
         method=job.method, task=task(), training=training,
         network=Network(

@@ -240,7 +240,7 @@ def test_a_joiner_takes_another_donor_if_the_header_is_wrong(
 
     async def spoilt(worker: SimWorker, state: MethodState) -> Donation:
         donation = await pack(worker, state)
-        return replace(donation, header=donation.header | (wrong if worker.place == 0 else {}))
+        return replace(donation, header=donation.header | (wrong if worker.peer_id == 0 else {}))
 
     monkeypatch.setattr(SimWorker, "_pack", spoilt)
     result = simulate(

@@ -35,6 +35,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.membership.spec import RunSettings
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -53,9 +54,9 @@ def make_job(options: argparse.Namespace) -> Job:
         method=build_method(options.method, {"inner_steps": options.inner_steps}),
         task=TinyMLP(num_hidden=options.hidden),
         training=Training(workers=options.workers, rounds=options.rounds, learning_rate=0.01),
-        deadline_s=options.deadline,
         step_time_s=options.step_time,
         checkpoint_every=0,
+        settings=RunSettings(deadline_s=options.deadline),
     )
 
 

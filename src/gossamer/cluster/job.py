@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from functools import cached_property, wraps
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
 from gossamer.cluster.storage.results import write_final
-from gossamer.membership.spec import KEEPALIVE_S
+from gossamer.membership.spec import Moments, RunSettings, RunSpec
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import free_bytes, plan_memory
-from gossamer.runtime.state_transfer import Moments
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
@@ -22,7 +21,22 @@ from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.utils.run_files import FINAL
 
-DEADLINE_S = 120.0  # unless the recipe's network.deadline says otherwise
+_RELEASED_ARGUMENTS = (
+    "method",
+    "task",
+    "training",
+    "seed",
+    "deadline_s",
+    "keepalive_s",
+    "step_time_s",
+    "rejoin_moments",
+    "checkpoint_every",
+    "about_task",
+    "tape",
+)
+"""The arguments of `Job` in earlier releases, in their order."""
+
+J = TypeVar("J")
 
 
 class StepEngine(Protocol):
@@ -55,16 +69,8 @@ class Work(Protocol):
         """Return the settings of the training."""
 
     @property
-    def seed(self) -> int:
-        """Return the run's seed."""
-
-    @property
-    def deadline_s(self) -> float:
-        """Return the time after which a worker without progress is lost."""
-
-    @property
-    def keepalive_s(self) -> float:
-        """Return the time after which a silent connection is lost."""
+    def settings(self) -> RunSettings:
+        """Return the settings that all processes of the run share."""
 
     @property
     def step_time_s(self) -> float:
@@ -101,16 +107,29 @@ class Work(Protocol):
         """Write the trained model to a worker's folder."""
 
 
+def _accepts_released_arguments(cls: type[J]) -> type[J]:
+    """Let `Job` also take the fields of `RunSettings` singly, as earlier releases did."""
+    init: Callable[..., None] = cls.__init__
+
+    @wraps(init)
+    def gathering(self: J, *args: Any, **given: Any) -> None:
+        positional = dict(zip(_RELEASED_ARGUMENTS[: len(args)], args, strict=True))
+        given = dict(**positional, **given)
+        single = {f.name: given.pop(f.name) for f in fields(RunSettings) if f.name in given}
+        settings = replace(given.pop("settings", RunSettings()), **single)
+        init(self, settings=settings, **given)
+
+    cls.__init__ = gathering  # type: ignore[method-assign,assignment]
+    return cls
+
+
+@_accepts_released_arguments
 @dataclass(frozen=True)
 class Job:
     """A method on a task.
 
     Args:
-        deadline_s: after which an awaited message, or a worker without progress, counts as lost.
-        keepalive_s: a transfer that moves nothing for so long has failed, a silent connection is
-            lost.
         step_time_s: the least time of an inner step, to play a larger model; 0: as fast as it goes.
-        rejoin_moments: whose inner moments a joiner goes on with.
         checkpoint_every: rounds between a worker's checkpoints; 0: none.
         about_task: what must be the same of the task on all machines, as JSON.
         tape: each process writes down its course of events, for a replay.
@@ -120,11 +139,9 @@ class Job:
     method: Method
     task: Task
     training: Training
-    seed: int = 0
-    deadline_s: float = DEADLINE_S
-    keepalive_s: float = KEEPALIVE_S
+    _: KW_ONLY
+    settings: RunSettings = field(default_factory=RunSettings)
     step_time_s: float = 0.0
-    rejoin_moments: Moments = "donor"
     checkpoint_every: int = 1
     about_task: Mapping[str, Any] = field(default_factory=dict)
     tape: bool = True
@@ -132,6 +149,26 @@ class Job:
 
     result = FINAL  # what the trained model is called in a worker's folder
     starts_differ = False  # all build the same model from the run's seed
+
+    @property
+    def seed(self) -> int:
+        """Return the run's seed."""
+        return self.settings.seed
+
+    @property
+    def deadline_s(self) -> float:
+        """Return the run's deadline."""
+        return self.settings.deadline_s
+
+    @property
+    def keepalive_s(self) -> float:
+        """Return the run's keepalive."""
+        return self.settings.keepalive_s
+
+    @property
+    def rejoin_moments(self) -> Moments:
+        """Return the moments that were requested for joiners; see `moments`."""
+        return self.settings.rejoin_moments
 
     @property
     def moments(self) -> Moments:
@@ -178,34 +215,39 @@ class Job:
     @cached_property
     def configuration(self) -> dict[str, Any]:
         """Return, as JSON, what two processes must have in common to take part in one run."""
-        return {
-            "seed": self.seed,
-            "method": self.method.identity(),
-            "train": training_of(self.method, self.training).identity(),
-            "task": dict(self.about_task),
-            "deadline_s": self.deadline_s,
-            "keepalive_s": self.keepalive_s,
-            "rejoin_moments": self.moments,
-        }
+        settings = replace(self.settings, rejoin_moments=self.moments)
+        train = training_of(self.method, self.training).identity()
+        return _configuration(self.method, train, dict(self.about_task), settings)
 
 
-def user_configuration(
-    method: Method,
-    training: Training,
-    *,
-    seed: int,
-    deadline_s: float,
-    keepalive_s: float = KEEPALIVE_S,
-    moments: Moments,
-) -> dict[str, Any]:
-    """Return the same for workers that train by loops of their own (`gossamer.join`)."""
+def spec_of(job: Work) -> RunSpec:
+    """Return the size and the settings of a job's run."""
+    return RunSpec(
+        num_workers=job.training.workers,
+        num_rounds=job.training.rounds,
+        settings=job.settings,
+        num_syncers=job.method.num_syncers,
+        takes_newcomers=job.method.takes_newcomers,
+    )
+
+
+def user_configuration(method: Method, training: Training, settings: RunSettings) -> dict[str, Any]:
+    """Return, as JSON, what the workers of a run with `gossamer.join` must have in common."""
     known = {"workers", "rounds"} | ({"batch_sizes"} if training.batch_sizes is not None else set())
+    train = training.model_dump(mode="json", include=known)
+    return _configuration(method, train, {"name": "own"}, settings)
+
+
+def _configuration(
+    method: Method, train: dict[str, Any], task: dict[str, Any], settings: RunSettings
+) -> dict[str, Any]:
+    """Return the document that the coordinator compares, and that stores and checkpoints keep."""
     return {
-        "seed": seed,
+        "seed": settings.seed,
         "method": method.identity(),
-        "train": training.model_dump(mode="json", include=known),
-        "task": {"name": "own"},
-        "deadline_s": deadline_s,
-        "keepalive_s": keepalive_s,
-        "rejoin_moments": moments,
+        "train": train,
+        "task": task,
+        "deadline_s": settings.deadline_s,
+        "keepalive_s": settings.keepalive_s,
+        "rejoin_moments": settings.rejoin_moments,
     }

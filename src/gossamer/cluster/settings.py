@@ -13,7 +13,7 @@ from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, RunSpec
+from gossamer.membership.spec import KEEPALIVE_S, RunSettings, RunSpec
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
@@ -124,18 +124,10 @@ class CoordinatorSettings(FoundingSettings):
             raise ConfigError(
                 f"min_workers is at most workers ({self.workers}), got {self.min_workers}"
             )
-        return RunSpec(
-            num_workers=self.workers,
-            num_rounds=self.rounds,
-            deadline_s=self.deadline,
-            num_syncers=self.syncers,
-            min_workers=self.min_workers,
-            start_timeout_s=self.start_timeout,
-            joiners_per_donor=self.joiners_per_donor,
-            first_step_s=self.first_step,
-            keepalive_s=self.keepalive_s,
-            takes_newcomers=self.newcomers,
+        settings = RunSettings(
+            deadline_s=self.deadline, keepalive_s=self.keepalive_s, founding=self
         )
+        return RunSpec(self.workers, self.rounds, settings, self.syncers, self.newcomers)
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a coordinator goes on with a stored run."""

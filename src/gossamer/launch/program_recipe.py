@@ -46,7 +46,8 @@ def of_user_loops(
 
     Raises `ConfigError` for others, and for a method that needs to know the model.
     """
-    from gossamer.cluster.job import DEADLINE_S, user_configuration
+    from gossamer.cluster.job import user_configuration
+    from gossamer.deployment import settings_of
     from gossamer.recipe.loading import build_recipe, variant
     from gossamer.recipe.overrides import apply_overrides
 
@@ -68,11 +69,4 @@ def of_user_loops(
         raise ConfigError(
             f"{recipe.method.name} needs a syncer, which must know the model; use a RECIPE"
         )
-    return recipe, user_configuration(
-        recipe.method,
-        recipe.train,
-        seed=recipe.seed,
-        deadline_s=recipe.network.deadline or DEADLINE_S,
-        keepalive_s=recipe.network.keepalive,
-        moments=recipe.faults.rejoin_moments,
-    )
+    return recipe, user_configuration(recipe.method, recipe.train, settings_of(recipe))

@@ -113,7 +113,7 @@ class MemberRecord:
         """Return when the lease runs out, unless the process waits for others."""
         lease_s = plan.deadline_s
         if self.starting and not self.waiting_for_peer:
-            lease_s = max(lease_s, plan.first_step_s)
+            lease_s = max(lease_s, plan.founding.first_step)
         if self.busy is not None and self.busy.at_most_s is None:
             lease_s = max(lease_s, OWN_WORK_PATIENCE_S)
         return max(self.last_progress_s, self.busy_until_s) + lease_s
@@ -236,8 +236,10 @@ def _why_overdue(seat: MemberRecord, plan: RunSpec) -> str:
             f"no progress for {plan.deadline_s:g} s with the state of worker {seat.entry.donor}; "
             f"check the link between the two"
         )
-    if seat.starting and plan.first_step_s > plan.deadline_s:
-        return f"no first step within {plan.first_step_s:g} s; cluster.first_step allows more"
+    if seat.starting and plan.founding.first_step > plan.deadline_s:
+        return (
+            f"no first step within {plan.founding.first_step:g} s; cluster.first_step allows more"
+        )
     return (
         f"no progress for {plan.deadline_s:g} s; a loop that does other work between its steps, "
         f"such as evaluation, does it in `with run.busy(reason, at_most=...)`, and is waited for; "
@@ -310,7 +312,7 @@ def choose_donor(
         and seat.suspicion is None
         and (plan.num_syncers or seat.round_started >= newest_started - 1)
         and first_round(seat) < plan.num_rounds
-        and load[seat.worker] < plan.joiners_per_donor
+        and load[seat.worker] < plan.founding.joiners_per_donor
     )
     return ranked[0][-2:] if ranked else None
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from gossamer.membership.spec import FIRST_STEP_S
 from gossamer.settings import Settings
 from gossamer.utils.units import Duration
+
+FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
 
 
 class FoundingSettings(Settings):

@@ -2,15 +2,38 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Role
+from gossamer.membership.settings import FoundingSettings
 
-FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
+DEADLINE_S = 120.0  # of a cluster run, unless `network.deadline` says otherwise
 KEEPALIVE_S = 3.5  # unless `network.keepalive` says otherwise
 NEWCOMERS_MAX = 1000  # places beyond those that a run was planned with
+
+Moments = Literal["donor", "reset", "keep"]
+"""The inner optimizer's moments with which a joiner continues: the donor's, none, or its own."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSettings:
+    """The settings that all processes of a run share, in either runtime and for any method.
+
+    Args:
+        seed: the root of all random streams.
+        deadline_s: an awaited message, or a worker without progress, is lost after this time.
+        keepalive_s: a stalled transfer fails, and a silent connection is lost, after this time.
+        rejoin_moments: the inner optimizer's moments with which a joiner continues.
+        founding: when the run begins, and how workers join it.
+    """
+
+    seed: int = 0
+    deadline_s: float = DEADLINE_S
+    keepalive_s: float = KEEPALIVE_S
+    rejoin_moments: Moments = "donor"
+    founding: FoundingSettings = field(default_factory=FoundingSettings)
 
 
 @dataclass(frozen=True)
@@ -25,13 +48,8 @@ class RunSpec:
 
     num_workers: int
     num_rounds: int
-    deadline_s: float
+    settings: RunSettings
     num_syncers: int = 0
-    min_workers: int | None = None  # enough to begin with after `start_timeout_s`; None: all
-    start_timeout_s: float = 0.0
-    joiners_per_donor: int = 2
-    first_step_s: float = FIRST_STEP_S  # for the first step on a state; the deadline if longer
-    keepalive_s: float = KEEPALIVE_S  # a connection without an answer for as long is lost
     takes_newcomers: bool = False  # workers join that were not planned for
 
     def __post_init__(self) -> None:
@@ -41,6 +59,21 @@ class RunSpec:
                 f"is given up after a deadline of {self.deadline_s:g} s; set network.deadline to "
                 f"more than the keepalive, or shorten the keepalive"
             )
+
+    @property
+    def deadline_s(self) -> float:
+        """Return the time after which a worker without progress is lost."""
+        return self.settings.deadline_s
+
+    @property
+    def keepalive_s(self) -> float:
+        """Return the time after which a silent connection is lost."""
+        return self.settings.keepalive_s
+
+    @property
+    def founding(self) -> FoundingSettings:
+        """Return the settings for the start of the run and for joiners."""
+        return self.settings.founding
 
     @property
     def num_planned(self) -> int:

@@ -134,10 +134,10 @@ class Membership:
     def begins_at_s(self) -> float:
         """Return from when `min_workers` are enough to begin; infinity if nobody waits for that."""
         since_s = self._gathering_since_s
-        if self.phase != "gathering" or self.plan.min_workers is None or since_s is None:
+        if self.phase != "gathering" or self.plan.founding.min_workers is None or since_s is None:
             return math.inf
         least_s = RETURN_S if self.base else 0.0  # others may train, and be further on
-        return since_s + max(self.plan.start_timeout_s, least_s)
+        return since_s + max(self.plan.founding.start_timeout, least_s)
 
     @property
     def unheard_rounds(self) -> int:
@@ -624,8 +624,8 @@ class Membership:
         if self._gathering_since_s is None:
             self._gathering_since_s = now_s
         needed = len(workers_of(self.awaited))
-        if now_s >= self.begins_at_s and plan.min_workers is not None:
-            needed = min(needed, plan.min_workers)
+        if now_s >= self.begins_at_s and plan.founding.min_workers is not None:
+            needed = min(needed, plan.founding.min_workers)
         complete = len(workers) >= needed
         # A syncer that runs already goes on with what it has.
         syncers = [s for s in self.seats if s.role == "syncer" and s.phase == "running"]

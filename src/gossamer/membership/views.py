@@ -75,7 +75,7 @@ def note_of(membership: Membership) -> str:
     running = [s for s in seats if s.phase == "running"]
     starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
     if starting and any(s.waiting_for_peer for s in running):
-        most_s = max(plan.first_step_s, plan.deadline_s)
+        most_s = max(plan.founding.first_step, plan.deadline_s)
         return f"the first step of {_names(starting, plan)} may take up to {most_s:g} s"
     queue = [s.worker for s in waiting]
     first = membership.log.next_change + membership.unheard_rounds  # of one that joins now
@@ -89,7 +89,7 @@ def note_of(membership: Membership) -> str:
             )
     if membership.phase == "running" and queue:
         waits = f"{_names(queue, plan)} {'waits' if len(queue) == 1 else 'wait'}"
-        return f"{waits} for a donor (at most {plan.joiners_per_donor} joiners each)"
+        return f"{waits} for a donor (at most {plan.founding.joiners_per_donor} joiners each)"
     return ""
 
 
@@ -105,7 +105,11 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     rounds = rounds_to_resume_from(
         workers, num_rounds=plan.num_rounds, in_step=not plan.num_syncers
     )
-    if rounds is None or plan.min_workers is not None or any(s.role == "syncer" for s in absent):
+    if (
+        rounds is None
+        or plan.founding.min_workers is not None
+        or any(s.role == "syncer" for s in absent)
+    ):
         return note
     return (
         f"{note}; to go on without from round {max(rounds.values())}, stop the coordinator (or the "

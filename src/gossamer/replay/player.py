@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from gossamer.cluster.export import Vectors
-from gossamer.cluster.job import Job
+from gossamer.cluster.job import Job, spec_of
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
@@ -186,10 +186,7 @@ class Player:
         job = self._job
         return WorkerContext(
             worker=self.peer_id,
-            num_workers=job.training.workers,
-            num_rounds=job.training.rounds,
-            seed=job.seed,
-            deadline_s=job.deadline_s,
+            spec=spec_of(job),
             replica=self.replica,
             trainer=_Trainer(engine, self.replica),
             endpoint=StoreEndpoint(self._store, self._sender),
@@ -197,7 +194,6 @@ class Player:
             boundary=self._boundary,
             progress=Progress(),
             ledger=Ledger(by_round=False),
-            num_syncers=job.method.num_syncers,
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
             beside=_at_once if self.part.computes_in_thread else None,

@@ -44,6 +44,7 @@ from gossamer.errors import (
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
+from gossamer.membership.spec import RunSpec
 from gossamer.runtime.interfaces import Endpoint, Recorder, Trainer
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
@@ -95,12 +96,12 @@ class WorkerContext(Outlet, Mail):
 
     Args:
         worker: its place: workers first, syncers after them, and then workers that came later.
+        spec: the run's size and settings.
         members: gives the newest membership log that this worker has been told of.
         boundary: called at every round boundary with this context and the method's state.
         report: reports to the coordinator at once, as after each boundary.
         warn: tells the user of something that the run goes on with.
         recorded: called with each metric: round, name and value.
-        num_syncers: places after the workers' that gather and hand out.
         connected: gives the workers that take part, as far as is known.
         joining: gives those that a donor's state is on its way to.
         present_syncers: gives the syncers that take part.
@@ -125,10 +126,7 @@ class WorkerContext(Outlet, Mail):
         self,
         *,
         worker: int,
-        num_workers: int,
-        num_rounds: int,
-        seed: int,
-        deadline_s: float,
+        spec: RunSpec,
         training: Training,
         replica: Replica,
         trainer: Trainer,
@@ -140,7 +138,6 @@ class WorkerContext(Outlet, Mail):
         report: Callable[[], None] = lambda: None,
         warn: Callable[[str], None] = lambda message: None,
         recorded: Callable[[int, str, float], None] = lambda round_index, name, value: None,
-        num_syncers: int = 0,
         connected: Callable[[], tuple[int, ...]] = tuple,
         present_syncers: Callable[[], tuple[int, ...]] = tuple,
         joining: Callable[[], tuple[int, ...]] = tuple,
@@ -150,11 +147,11 @@ class WorkerContext(Outlet, Mail):
         endpoint_copies: bool = False,
     ) -> None:
         self.worker = worker
-        self.num_workers = num_workers
-        self.num_rounds = num_rounds
-        self.syncers = tuple(range(num_workers, num_workers + num_syncers))
-        self.seed = seed
-        self.deadline = deadline_s
+        self.num_workers = spec.num_workers
+        self.num_rounds = spec.num_rounds
+        self.syncers = tuple(range(spec.num_workers, spec.num_planned))
+        self.seed = spec.settings.seed
+        self.deadline = spec.deadline_s
         self.replica = replica
         self.norm_ratio_max = norm_ratio_max
         self.tokens = training.tokens

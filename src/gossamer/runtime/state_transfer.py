@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -36,6 +36,7 @@ from gossamer.comm.state import (
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
+from gossamer.membership.spec import Moments
 from gossamer.training.devices import to_host
 from gossamer.training.layout import blocks_of
 from gossamer.training.replica import Replica
@@ -44,9 +45,6 @@ _START = Tag("start", 0)
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
 _AHEAD = 1  # parts that leave before the one in front of them has arrived
 _LARGEST_OTHER = 1 << 24  # values of a tensor that is larger than the model
-
-Moments = Literal["donor", "reset", "keep"]
-"""Whose inner moments a joiner goes on with: the donor's, none, or those it had itself."""
 
 
 @dataclass(frozen=True)

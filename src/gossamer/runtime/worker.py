@@ -13,12 +13,13 @@ from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
 from gossamer.membership.drain import is_drained
 from gossamer.membership.protocol import Entry, Role, View
+from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
 from gossamer.migrations.states import split_residual
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
 from gossamer.runtime.participant import Participant, Stopped
-from gossamer.runtime.state_transfer import Moments, accept
+from gossamer.runtime.state_transfer import accept
 from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator

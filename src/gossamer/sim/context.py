@@ -26,10 +26,7 @@ def new_context(
     replica, is_worker = run.replicas[peer_id], peer_id not in run.syncers
     return WorkerContext(
         worker=peer_id,
-        num_workers=run.num_workers,
-        num_rounds=run.num_rounds,
-        seed=run.seed,
-        deadline_s=run.deadline_s,
+        spec=run.spec,
         replica=replica,
         trainer=SimTrainer(run, boundaries, replica),
         endpoint=run.endpoints[peer_id],
@@ -40,7 +37,6 @@ def new_context(
         report=report,
         warn=lambda message: run.emit("warning", {"message": message}),
         recorded=boundaries.record if is_worker else _ignore,
-        num_syncers=run.method.num_syncers,
         connected=run.connected,
         present_syncers=lambda: tuple(s for s in run.syncers if s not in run.syncer_absences),
         joining=lambda: tuple(s.worker for s in run.membership.seats if s.phase == "joining"),

@@ -16,12 +16,11 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
 from gossamer.membership.records import LEFT_IN_ORDER
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import RunSpec
+from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
+from gossamer.membership.spec import Moments, RunSettings, RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
 from gossamer.runtime.progress import Progress
-from gossamer.runtime.state_transfer import Moments
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
 from gossamer.sim.disks import Disk
@@ -184,21 +183,29 @@ class RunState:
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
         self._scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
         self.deadline_s = settings.network.deadline or self._derived_deadline()
+        self.spec = self._new_spec()
         self.membership = self._new_membership(members)
 
-    def _new_membership(self, members: dict[str, Any] | None) -> Membership:
-        founding = self.settings.founding
-        plan = RunSpec(
+    def _new_spec(self) -> RunSpec:
+        given = self.settings
+        settings = RunSettings(
+            seed=given.seed,
+            deadline_s=self.deadline_s,
+            keepalive_s=given.network.keepalive,
+            rejoin_moments=given.faults.rejoin_moments,
+            # A simulation ignores `cluster.first_step`: nothing is loaded or compiled.
+            founding=given.founding.model_copy(update={"first_step": FIRST_STEP_S}),
+        )
+        return RunSpec(
             num_workers=self.num_workers,
             num_rounds=self.num_rounds,
-            deadline_s=self.deadline_s,
+            settings=settings,
             num_syncers=self.method.num_syncers,
-            min_workers=founding.min_workers,
-            start_timeout_s=founding.start_timeout,
-            joiners_per_donor=founding.joiners_per_donor,
-            keepalive_s=self.settings.network.keepalive,
             takes_newcomers=self.method.takes_newcomers,
         )
+
+    def _new_membership(self, members: dict[str, Any] | None) -> Membership:
+        plan = self.spec
         if members is not None:
             return stored.load(plan, members, now_s=self.loop.time(), settled=True)
         return stored.begun(plan, f"{derive_seed(self.seed, 'run'):032x}", now_s=self.loop.time())
@@ -224,7 +231,7 @@ class RunState:
         """Return whose inner moments a joiner goes on with."""
         if self.method.moments_are_shared:
             return "donor"
-        return self.settings.faults.rejoin_moments
+        return self.spec.settings.rejoin_moments
 
     def start_afresh(self, worker: int) -> None:
         """Give a worker the parameters from before the first round."""

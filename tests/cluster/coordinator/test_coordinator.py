@@ -37,7 +37,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.records import Offer
-from gossamer.membership.spec import RunSpec
+from gossamer.membership.spec import RunSettings, RunSpec
 from gossamer.membership.views import view_of
 from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
@@ -428,7 +428,7 @@ async def test_a_place_is_kept_until_its_process_has_joined(
         try:
             while not hasattr(processes[1], "place"):
                 await asyncio.sleep(0.01)
-            assert [process.place for process in processes] == [0, 1]
+            assert [process.peer_id for process in processes] == [0, 1]
         finally:
             read.set()
         await asyncio.gather(first, second)
@@ -442,9 +442,13 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     process = WorkerProcess(
         job, ProcessLink("127.0.0.1:9"), events=lambda kind, fields: told.append(fields["message"])
     )
-    membership = begun(RunSpec(num_workers=3, num_rounds=9, deadline_s=9.0), "5" * 32, now_s=0.0)
+    membership = begun(
+        RunSpec(num_workers=3, num_rounds=9, settings=RunSettings(deadline_s=9.0)),
+        "5" * 32,
+        now_s=0.0,
+    )
     membership.seats[1].phase = "lost"
-    process.place, process._view = 0, view_of(membership)
+    process.peer_id, process._view = 0, view_of(membership)
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
     process._client = SimpleNamespace(connected=False)  # type: ignore[assignment]
     process._tell_cut_off()

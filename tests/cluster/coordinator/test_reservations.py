@@ -10,7 +10,7 @@ import pytest
 from gossamer.cluster.coordinator.reservations import Reservations, reserve_index
 from gossamer.membership.protocol import ReserveRequest
 from gossamer.membership.records import MemberRecord
-from gossamer.membership.spec import EventRefused, RunSpec
+from gossamer.membership.spec import EventRefused, RunSettings, RunSpec
 
 
 class Clock:
@@ -26,7 +26,10 @@ def test_a_place_is_kept_while_its_process_lives_and_for_an_hour(
         return "accepted" if address in alive else "refused"
 
     monkeypatch.setattr("gossamer.cluster.coordinator.reservations.dial", dial)
-    plan, clock = RunSpec(num_workers=2, num_rounds=1, deadline_s=9.0), Clock()
+    plan, clock = (
+        RunSpec(num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=9.0)),
+        Clock(),
+    )
     seats = [MemberRecord(worker, "worker") for worker in range(2)]
     places = Reservations(plan, lambda: seats, lambda: clock.now_s)
 

@@ -18,6 +18,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PeerLost
 from gossamer.membership.member_log import MemberLog
+from gossamer.membership.spec import RunSettings, RunSpec
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.progress import Progress
 from gossamer.testing.harness import numbers, same_bits
@@ -71,10 +72,17 @@ def make_context(transport: GrpcTransport, log: MemberLog, *, worker: int = 0) -
     unused: Any = None
     replica: Any = SimpleNamespace(parameters=torch.empty(0))
     return WorkerContext(
-        worker=worker, num_workers=3, num_rounds=9, seed=0, deadline_s=20.0, training=Training(),
-        replica=replica, trainer=unused, endpoint=transport, members=lambda: log, boundary=unused,
-        progress=Progress(), ledger=Ledger(),
-    )  # fmt: skip
+        worker=worker,
+        spec=RunSpec(3, 9, RunSettings(deadline_s=20.0)),
+        training=Training(),
+        replica=replica,
+        trainer=unused,
+        endpoint=transport,
+        members=lambda: log,
+        boundary=unused,
+        progress=Progress(),
+        ledger=Ledger(),
+    )
 
 
 async def test_a_worker_that_has_left_a_round_is_not_waited_for_though_it_is_back() -> None:

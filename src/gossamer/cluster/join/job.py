@@ -15,8 +15,8 @@ from gossamer.cluster.job import user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
+from gossamer.membership.spec import Moments, RunSettings
 from gossamer.methods.base import Method
-from gossamer.runtime.state_transfer import Moments
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 
@@ -40,26 +40,20 @@ class UserJob:
 
     method: Method
     training: Training
-    seed: int
-    deadline_s: float
-    keepalive_s: float
+    settings: RunSettings
     checkpoint_every: int
-    moments: Moments
     own: UserEngine
 
     result, starts_differ = "model", True
     step_time_s, tape = 0.0, True
 
+    @property
+    def moments(self) -> Moments:
+        return self.settings.rejoin_moments
+
     @cached_property
     def configuration(self) -> dict[str, Any]:
-        return user_configuration(
-            self.method,
-            self.training,
-            seed=self.seed,
-            deadline_s=self.deadline_s,
-            keepalive_s=self.keepalive_s,
-            moments=self.moments,
-        )
+        return user_configuration(self.method, self.training, self.settings)
 
     def build_engine(self) -> UserEngine:
         """Return the user's model. Raises `ConfigError` if the method cannot train it."""

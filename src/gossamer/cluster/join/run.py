@@ -50,8 +50,8 @@ from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, Status
+from gossamer.membership.spec import Moments, RunSettings
 from gossamer.methods.base import Method
-from gossamer.runtime.state_transfer import Moments
 from gossamer.training.settings import Training
 from gossamer.utils import grpc_environment
 from gossamer.utils.units import parse_duration
@@ -474,11 +474,13 @@ class Run:
                     rounds=place.num_rounds,
                     batch_sizes=options.batch_sizes,
                 ),
-                seed=options.seed,
-                deadline_s=self._status.deadline_s,
-                keepalive_s=self._status.keepalive_s,
+                settings=RunSettings(
+                    seed=options.seed,
+                    deadline_s=self._status.deadline_s,
+                    keepalive_s=self._status.keepalive_s,
+                    rejoin_moments=options.rejoin_moments,
+                ),
                 checkpoint_every=options.checkpoint_every,
-                moments=options.rejoin_moments,
                 own=self._own,
             )
             self._process = WorkerProcess(

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, TypeVar
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
-from gossamer.cluster.job import Job, Work
+from gossamer.cluster.job import Job, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
@@ -165,7 +165,9 @@ class Process(Participant):
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._leave_folder)  # when the others were told of the end
             where, credentials = self._link.coordinator, self._link.credentials
-            self._client = Client(where, credentials=credentials, keepalive_s=self.job.keepalive_s)
+            self._client = Client(
+                where, credentials=credentials, keepalive_s=self.job.settings.keepalive_s
+            )
             stack.push_async_callback(self._client.close)
             await self._open(stack)
             stack.push_async_callback(self._close)
@@ -182,7 +184,9 @@ class Process(Participant):
 
     def hangs(self) -> bool:
         """Return whether its training outlasts its end by a deadline, or at all if given up."""
-        patience_s = 0.0 if self._was_evicted and not self._in_method else self.job.deadline_s
+        patience_s = (
+            0.0 if self._was_evicted and not self._in_method else self.job.settings.deadline_s
+        )
         return self._trainer is not None and not self._trainer.idle.wait(patience_s)
 
     def _end_training(self) -> None:
@@ -345,7 +349,7 @@ class Process(Participant):
         method, planned = self.job.method, workers + self.job.method.num_syncers
         return Limits(
             payload_max=max(largest, SMALL_PAYLOAD_BYTES),
-            keepalive=self.job.keepalive_s,
+            keepalive=self.job.settings.keepalive_s,
             untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
             connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
         )
@@ -449,8 +453,8 @@ class Process(Participant):
 
         Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
         """
-        notes, loop = Notes(self.job.deadline_s), asyncio.get_running_loop()
-        waits, had_company_s = WaitLog(self.role, self.job.deadline_s), loop.time()
+        notes, loop = Notes(self.job.settings.deadline_s), asyncio.get_running_loop()
+        waits, had_company_s = WaitLog(self.role, self.job.settings.deadline_s), loop.time()
         while True:
             await asyncio.sleep(self._report_every_s)
             if not self._goes_on_alone():
@@ -474,15 +478,16 @@ class Process(Participant):
 
     async def _mind_own_work(self) -> None:
         """Warn of each own work that hangs, as the coordinator may be away or go on waiting."""
+        deadline_s = self.job.settings.deadline_s
         told = None
         while True:
             await asyncio.sleep(self._report_every_s)
-            work = self.progress.stalled(self.job.deadline_s)
+            work = self.progress.stalled(deadline_s)
             if work is not None and work != told:
                 told = work
                 print_stacks()
                 self._warn(
-                    f"this {self.role} has made no progress for {self.job.deadline_s:g} s in "
+                    f"this {self.role} has made no progress for {deadline_s:g} s in "
                     f"{work.reason}; check its disk and its device. The calls that its threads "
                     f"are in were printed to stderr"
                 )
@@ -521,7 +526,7 @@ class Process(Participant):
         It would write to the new parameters. If it hangs, the others must not wait for a joiner.
         """
         free = asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
-        done, _ = await asyncio.wait([free], timeout=self.job.deadline_s)
+        done, _ = await asyncio.wait([free], timeout=self.job.settings.deadline_s)
         if not done:
             print_stacks()
             self._warn(
@@ -548,10 +553,7 @@ class Process(Participant):
         )
         return WorkerContext(
             worker=self.peer_id,
-            num_workers=job.training.workers,
-            num_rounds=job.training.rounds,
-            seed=job.seed,
-            deadline_s=job.deadline_s,
+            spec=spec_of(job),
             replica=self._replica,
             trainer=self._trainer,
             endpoint=self._transport,
@@ -561,7 +563,6 @@ class Process(Participant):
             ledger=self.progress.ledger,
             report=self.progress.report_now.set,
             warn=self._warn,
-            num_syncers=job.method.num_syncers,
             connected=lambda: self._newest_view().running_workers(),
             joining=lambda: self._newest_view().joining_workers(),
             present_syncers=lambda: self._newest_view().running_syncers(),

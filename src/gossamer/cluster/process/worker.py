@@ -147,7 +147,7 @@ class WorkerProcess(Process, Worker):
             "worker": self.peer_id,
             "workers": self.job.training.workers,
             "rounds": self.job.training.rounds,
-            "seed": self.job.seed,
+            "seed": self.job.settings.seed,
             "run_id": self.run_id,
             "world": "cluster",
             "settings": self.job.configuration,
