@@ -1,11 +1,19 @@
-"""Finds the worker that has to leave when a round cannot be completed with it.
+"""Finds the worker to evict when a round cannot be completed with it.
 
 Two workers may be unable to reach each other while the coordinator reaches both. An average over
-all members then fails each time it is repeated, until one of the two has left. Methods that mix
-with only some of the others continue, and lose nobody.
+all members then fails each time it is repeated, until one of the two has left, with the cause
+`link`. It joins again when the link is back. Methods that mix with only some of the others
+continue, and lose nobody.
 
-A faulty worker cannot be relied on to leave by itself, so its peers blame it. One whose messages
-are mislabelled looks like a slow one to them. Only the coordinator knows that it is waiting too.
+A worker has to leave if it has spoilt three attempts at an average, or alone has voted against
+thirty. It ends itself if it notices that. A faulty worker may not notice, so its peers blame it
+(`ctx.blame`), and the coordinator evicts a worker that half of all blame.
+
+A worker whose messages are mislabelled, as with an earlier round number or a wrong phase, looks
+like a slow one to its peers. Only the coordinator knows that it is waiting too, and evicts a worker
+that all wait for in vain. A broken link looks the same at first, so this takes at least 3.5
+keepalives (`RunSpec.link_check_s`), in which the transports would report it. A worker that was
+evicted as faulty joins again once, and ends if it is soon evicted a second time.
 """
 
 from __future__ import annotations
@@ -20,89 +28,89 @@ from gossamer.membership.spec import RunSpec
 
 Link = tuple[int, int]  # lower index first
 FAULTY = "faulty"  # cause of a loss: its links work, and its peers cannot use its messages
-_IN_VAIN_MAX = 2.5  # deadlines; the first timeout may be of a wait from when it was only late
-_SOON = 100  # rounds; where they are short, so many may pass until a worker is back
+_IN_VAIN_MAX = 2.5  # deadlines; the first timeout may date from when the peer was only late
+_SOON = 100  # rounds; if they are short, this many may pass until a worker is back
 
 
 class Misfit(NamedTuple):
-    """The worker that has to leave; `cause` and `reason` as in the `Loss` message."""
+    """The worker to evict; `cause` and `reason` as in the `Loss` message."""
 
     worker: int
     cause: str
     reason: str
 
 
-def to_leave_out(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
-    """Return the worker that has to leave; None while the round can be completed."""
+def to_leave_out(records: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
+    """Return the worker to evict; None while the round can be completed."""
     return (
-        _blamed(seats)
-        or _cut_off(seats, now_s, plan.deadline_s)
-        or _unheard(seats, now_s, plan)
-        or _last_of_idle(seats, now_s, plan)
+        _blamed(records)
+        or _cut_off(records, now_s, plan.deadline_s)
+        or _awaited_in_vain(records, now_s, plan)
+        or _last_in_deadlock(records, now_s, plan)
     )
 
 
 def note_waits(
-    seats: Sequence[MemberRecord],
-    seat: MemberRecord,
+    records: Sequence[MemberRecord],
+    record: MemberRecord,
     in_vain_s: Sequence[tuple[int, float]],
     now_s: float,
 ) -> None:
     """Count a worker's timeouts, but only while all wait: a slow worker delays the others too."""
-    before = seat.in_vain_s
-    seat.in_vain_s = {}
-    if not in_vain_s or not _all_repeat(seats):
+    before = record.in_vain_s
+    record.in_vain_s = {}
+    if not in_vain_s or not _all_repeat(records):
         return
-    running = {other.worker for other in seats if other.phase == "running"}
+    running = {other.worker for other in records if other.phase == "running"}
     for peer, total_s in (wait for wait in in_vain_s if wait[0] in running):  # joiners have leases
         first_s, last_s, since_s = before.get(peer, (total_s, total_s, now_s))
         if total_s < last_s:  # a message has come meanwhile
             first_s, since_s = total_s, now_s
-        seat.in_vain_s[peer] = first_s, total_s, since_s
+        record.in_vain_s[peer] = first_s, total_s, since_s
 
 
 def check_sound(view: View, worker: int) -> None:
-    """Raise `WorkerFaulty` if a worker was given up as faulty, and again soon after its return.
+    """Raise `WorkerFaulty` if a worker was evicted as faulty, and again soon after its return.
 
-    It would stop the others after each return. A new process in its place may try again.
+    It would stop the others after each return. A new process with its index may try again.
     """
     own = [loss for loss in view.losses if loss.worker == worker][-2:]
     if [loss.cause for loss in own] == [FAULTY] * 2 and own[1].round - own[0].round <= _SOON:
         raise WorkerFaulty(f"worker {worker} was given up twice: {own[1].reason}", (worker,))
 
 
-def is_missed(seats: Iterable[MemberRecord], worker: int) -> bool:
+def is_missed(records: Iterable[MemberRecord], worker: int) -> bool:
     """Return whether an average is repeated because this worker cannot be reached."""
-    return any(s.phase == "running" and s.repeats and worker in s.unreached for s in seats)
+    return any(s.phase == "running" and s.repeats and worker in s.unreached for s in records)
 
 
-def is_irreplaceable(seats: Iterable[MemberRecord], seat: MemberRecord) -> bool:
+def is_irreplaceable(records: Iterable[MemberRecord], record: MemberRecord) -> bool:
     """Return whether a running worker is the only one with a state of the run."""
-    if seat.phase != "running" or seat.role != "worker":
+    if record.phase != "running" or record.role != "worker":
         return False
-    others = [s for s in seats if s.role == "worker" and s is not seat]
+    others = [s for s in records if s.role == "worker" and s is not record]
     return not any(
         s.phase in ("running", "finished") or (s.alive and s.checkpoint_rounds) for s in others
     )
 
 
-def cut_from(seats: Sequence[MemberRecord], joiner: MemberRecord) -> list[int]:
-    """Return the running workers that a joiner cannot reach, if it was left out for that before.
+def cut_from(records: Sequence[MemberRecord], joiner: MemberRecord) -> list[int]:
+    """Return the running workers that a joiner cannot reach, if it was evicted for that before.
 
     If it joined before the links are back, it would stop the others again.
     """
     if joiner.cause != "link":
         return []
-    ends = _ends(_broken_links(seats), joiner.worker)
-    return [end for end in ends if seats[end].phase == "running"]
+    ends = _ends(_broken_links(records), joiner.worker)
+    return [end for end in ends if records[end].phase == "running"]
 
 
-def _broken_links(seats: Iterable[MemberRecord]) -> dict[Link, float]:
+def _broken_links(records: Iterable[MemberRecord]) -> dict[Link, float]:
     """Return the links that one end has reported as broken, with the time of the first report."""
     links: dict[Link, float] = {}
-    for seat in seats:
-        for peer, since_s in seat.unreached.items():
-            link = (min(seat.worker, peer), max(seat.worker, peer))
+    for record in records:
+        for peer, since_s in record.unreached.items():
+            link = (min(record.worker, peer), max(record.worker, peer))
             links[link] = min(since_s, links.get(link, since_s))
     return links
 
@@ -112,12 +120,14 @@ def _ends(links: Iterable[Link], worker: int) -> list[int]:
     return sorted(a + b - worker for a, b in links if worker in (a, b))
 
 
-def _cut_off(seats: Sequence[MemberRecord], now_s: float, patience_s: float) -> Misfit | None:
+def _cut_off(records: Sequence[MemberRecord], now_s: float, patience_s: float) -> Misfit | None:
     """Return the worker with the most broken links, then the one with the highest index.
 
-    Counted are links between workers that repeat an average of the same round.
+    Only links between workers that repeat an average of the same round count.
     """
-    stuck = {seat.worker: seat for seat in seats if seat.phase == "running" and seat.repeats}
+    stuck = {
+        record.worker: record for record in records if record.phase == "running" and record.repeats
+    }
     links = {
         (a, b): since_s
         for (a, b), since_s in _broken_links(stuck.values()).items()
@@ -126,40 +136,42 @@ def _cut_off(seats: Sequence[MemberRecord], now_s: float, patience_s: float) -> 
     if all(now_s - since_s < patience_s for since_s in links.values()):
         return None
     worst = max(stuck, key=lambda worker: (len(_ends(links, worker)), worker))
-    return _of_links(seats, worst, _ends(links, worst))
+    return _of_links(records, worst, _ends(links, worst))
 
 
 def of_overdue(
-    seats: Sequence[MemberRecord], seat: MemberRecord, reason: str, now_s: float, plan: RunSpec
+    records: Sequence[MemberRecord], record: MemberRecord, reason: str, now_s: float, plan: RunSpec
 ) -> Misfit:
-    """Return why an overdue process leaves: a broken link, unless it hangs in its own work.
+    """Return the eviction of an overdue process: for a broken link, unless it hangs by itself.
 
     The other ends of such links get a new lease, as the same links may have held them up.
     """
-    heard = {s.worker for s in seats if s.alive and now_s - s.last_report_s <= plan.deadline_s}
-    ends = [end for end in _ends(_broken_links(seats), seat.worker) if end in heard]
-    if not ends or seat.trains or seat.worker not in heard or seat.busy is not None:
-        return Misfit(seat.worker, "hang", reason)
+    reporting = {
+        s.worker for s in records if s.alive and now_s - s.last_report_s <= plan.deadline_s
+    }
+    ends = [end for end in _ends(_broken_links(records), record.worker) if end in reporting]
+    if not ends or record.trains or record.worker not in reporting or record.busy is not None:
+        return Misfit(record.worker, "hang", reason)
     for end in ends:
-        seats[end].last_progress_s = now_s
-    return _of_links(seats, seat.worker, ends)
+        records[end].last_progress_s = now_s
+    return _of_links(records, record.worker, ends)
 
 
-def _of_links(seats: Sequence[MemberRecord], worst: int, ends: list[int]) -> Misfit:
-    """Return the loss of a worker whose links to `ends` are broken."""
-    peers = " and ".join(f"worker {p} ({seats[p].address})" for p in ends[:8])
+def _of_links(records: Sequence[MemberRecord], worst: int, ends: list[int]) -> Misfit:
+    """Return the eviction of a worker whose links to `ends` are broken."""
+    peers = " and ".join(f"worker {p} ({records[p].address})" for p in ends[:8])
     peers += " and others" if len(ends) > 8 else ""
     return Misfit(
         worst,
         "link",
-        f"it ({seats[worst].address}) and {peers} cannot reach each other: look at firewalls, "
+        f"it ({records[worst].address}) and {peers} cannot reach each other: look at firewalls, "
         f"routes and --advertise",
     )
 
 
-def _blamed(seats: Sequence[MemberRecord]) -> Misfit | None:
+def _blamed(records: Sequence[MemberRecord]) -> Misfit | None:
     """Return the worker with the highest index among those that half of all blame, or more."""
-    running = {seat.worker: seat.blame for seat in seats if seat.phase == "running"}
+    running = {record.worker: record.blame for record in records if record.phase == "running"}
     # A blame no longer counts when one of its workers has left: that one may have been the cause.
     blames = {w: b for w, b in running.items() if b is not None and running.keys() >= {*b.workers}}
     for worker in sorted(running, reverse=True) if blames else ():
@@ -169,13 +181,13 @@ def _blamed(seats: Sequence[MemberRecord]) -> Misfit | None:
     return None
 
 
-def _all_repeat(seats: Sequence[MemberRecord]) -> bool:
+def _all_repeat(records: Sequence[MemberRecord]) -> bool:
     """Return whether all workers are in a repeated average of one round, on working links.
 
     They need not all wait at this moment: the arithmetic on a large model takes time as well.
     """
-    running = {seat.worker: seat for seat in seats if seat.phase == "running"}
-    return len({seat.round_started for seat in running.values()}) == 1 and all(
+    running = {record.worker: record for record in records if record.phase == "running"}
+    return len({record.round_started for record in running.values()}) == 1 and all(
         s.repeats
         and not s.trains
         and (s.busy is None or s.busy.at_most_s is None)
@@ -184,23 +196,23 @@ def _all_repeat(seats: Sequence[MemberRecord]) -> bool:
     )
 
 
-def _unheard(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
+def _awaited_in_vain(records: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
     """Return the worker that the others have waited for longest, if one did for too long.
 
     A broken link looks the same until it is reported, so the transports get the time to find one.
     """
-    running = {seat.worker: seat for seat in seats if seat.phase == "running"}
+    running = {record.worker: record for record in records if record.phase == "running"}
     counted = [
         (peer, total_s - first_s, since_s)
-        for seat in running.values()
-        for peer, (first_s, total_s, since_s) in seat.in_vain_s.items()
+        for record in running.values()
+        for peer, (first_s, total_s, since_s) in record.in_vain_s.items()
         if peer in running
     ]
     is_due = any(
         wait_s >= _IN_VAIN_MAX * plan.deadline_s and now_s - since_s >= plan.link_check_s
         for _, wait_s, since_s in counted
     )
-    if not is_due or not _all_repeat(seats):
+    if not is_due or not _all_repeat(records):
         return None
     waits = [(peer, wait_s) for peer, wait_s, _ in counted]
     worst = max(sorted(dict(waits)), key=lambda peer: sum(s for p, s in waits if p == peer))
@@ -211,17 +223,21 @@ def _unheard(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misf
     return Misfit(worst, FAULTY, reason)
 
 
-def _last_of_idle(seats: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
+def _last_in_deadlock(
+    records: Sequence[MemberRecord], now_s: float, plan: RunSpec
+) -> Misfit | None:
     """Return the worker that is furthest behind, if all wait for each other."""
-    present = [seat for seat in seats if seat.phase in ("running", "joining")]
-    stuck = [seat for seat in present if seat.phase == "running" and seat.waiting_for_peer]
+    present = [record for record in records if record.phase in ("running", "joining")]
+    stuck = [record for record in present if record.phase == "running" and record.waiting_for_peer]
     deadline_s = plan.deadline_s
-    if any(seat.in_vain_s for seat in stuck):  # `_unheard` chooses better, and gets the time for it
+    if any(
+        record.in_vain_s for record in stuck
+    ):  # `_awaited_in_vain` chooses better, and gets the time for it
         more_s = deadline_s + max(2 * _IN_VAIN_MAX * deadline_s, deadline_s + plan.link_check_s)
     else:
         more_s = max(deadline_s, plan.link_check_s - deadline_s)
-    if not stuck or any(now_s <= seat.due_s(plan) + more_s for seat in present):
+    if not stuck or any(now_s <= record.due_s(plan) + more_s for record in present):
         return None
-    last = min(stuck, key=lambda seat: (seat.round_started, -seat.worker))
+    last = min(stuck, key=lambda record: (record.round_started, -record.worker))
     reason = f"all have waited for each other for {deadline_s + more_s:g} s"
-    return _cut_off(seats, now_s, 0.0) or Misfit(last.worker, "hang", reason)
+    return _cut_off(records, now_s, 0.0) or Misfit(last.worker, "hang", reason)

@@ -24,11 +24,12 @@ class Exchanges:
 
     def __init__(self) -> None:
         self._held: dict[tuple[str, int], int] = {}  # by kind and peer: the newest round
-        self._failed: dict[tuple[str, int], list[int]] = {}  # likewise: the newest rounds since
+        # Likewise: the newest failed rounds since then.
+        self._failed: dict[tuple[str, int], list[int]] = {}
         self._causes: dict[str, str] = {}  # by kind: of the newest failure
 
     def note(self, kind: str, peer: int, round_index: int, cause: str | None) -> None:
-        """Note an exchange that has failed for this cause, or has held if it is None."""
+        """Record an exchange that has failed for `cause`, or has succeeded if that is None."""
         if cause is None:
             self._held[kind, peer] = round_index
             self._failed.pop((kind, peer), None)
@@ -82,13 +83,13 @@ class Exchanges:
 
 
 def split_of(mixing: Mapping[int, Mixing]) -> tuple[list[int], int] | None:
-    """Return a group of workers that has stopped mixing with the rest, and a round since when.
+    """Return a group of workers that has stopped mixing with the rest, and since which round.
 
-    Going back from the end, exchanges that held join workers into groups. A group is split off if
+    Going back from the end, successful exchanges join workers into groups. A group is split off if
     its exchanges with the rest have failed in `UNMIXED_ROUNDS` rounds before one joins it to them.
 
     Args:
-        mixing: by worker that has finished.
+        mixing: the exchanges of each worker that has finished.
     """
     held = sorted((r, w, peer) for w, own in mixing.items() for r, peer in own.held)
     failed = sorted((r, w, peer) for w, own in mixing.items() for r, peer in own.failed)

@@ -1,8 +1,11 @@
 """The members of each round.
 
 A change applies from a later round on, never to one that has started, so that all workers of a
-round see the same members. Where the coordinator hears only later that a round has started, a
-change leaves another round as it is (`lead`).
+round see the same members. Reports reach the coordinator late, so a change takes effect only `lead`
+rounds (two in a run) after the newest reported one.
+
+The version of the member list (its *epoch*) is part of every message tag, so workers with different
+lists never mix wrong values.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import Any
 
 from gossamer.comm.tags import STATE_KINDS, Members, Tag
 
-EPOCH_BITS = 16  # below an epoch, for the number of members that have left a round
+EPOCH_BITS = 16  # the low bits of a tag's epoch count the members that have left the round
 
 
 class MemberLog:
@@ -54,7 +57,7 @@ class MemberLog:
         self.newest_started = max(self.newest_started, round_index)
 
     def planned(self, round_index: int) -> Members:
-        """Return the members of a round as all workers are told at its start."""
+        """Return the members of a round as all workers see them at its start."""
         membership = self.of_round(round_index)
         return Members(membership.epoch << EPOCH_BITS, membership.workers)
 
@@ -68,18 +71,18 @@ class MemberLog:
         return Members(epoch, workers)
 
     def evict(self, worker: int) -> None:
-        """Note that a worker is gone. It stays in the plan of later rounds until `remove`."""
+        """Mark a worker as gone. It stays in the plan of later rounds until `remove`."""
         self._gone.add(worker)
 
     def end(self, worker: int) -> None:
-        """Note that a worker has left in order, after the last round planned with it.
+        """Mark a worker as drained: it has left after the last round planned with it.
 
         What it sent in that round is still taken, and an average that is repeated leaves it out.
         """
         self._done.add(worker)
 
     def remove(self, worker: int) -> None:
-        """Note that a worker is gone, and plan the rounds without it that nobody has started."""
+        """Mark a worker as gone, and remove it from the rounds that nobody has started."""
         self.evict(worker)
         self._change(lambda workers: [w for w in workers if w != worker], self.next_change)
 
@@ -88,7 +91,7 @@ class MemberLog:
         self._change(lambda workers: [w for w in workers if w != worker], round_index)
 
     def first_without(self, worker: int) -> int:
-        """Return the first of the rounds that are planned without a worker that was dismissed."""
+        """Return the first round that is planned without a drained worker."""
         first = self.next_change
         for start, membership in reversed(self._versions):
             if worker in membership.workers:
@@ -131,7 +134,7 @@ class MemberLog:
         self._versions = kept + changed
 
     def is_gone(self, worker: int) -> bool:
-        """Return whether a worker has left or was given up."""
+        """Return whether a worker has left or was evicted."""
         return worker in self._gone
 
     def takes_part(self, worker: int, round_index: int) -> bool:
@@ -139,11 +142,11 @@ class MemberLog:
         return worker not in self._gone and self._since.get(worker, 0) <= round_index
 
     def is_forsaken(self, src: int, tag: Tag) -> bool:
-        """Return whether nobody need wait for a message any more.
+        """Return whether a message is no longer worth waiting for.
 
-        Its sender has left the round, or the round has other members than the tag says. The latter
-        happens where rounds are shorter than the coordinator's messages take: some workers have
-        begun a round before they hear of a change that applies to it.
+        That is so if its sender has left the round, or the round has other members than the tag
+        says. The latter happens if rounds are shorter than the coordinator's messages take: some
+        workers begin a round before they learn of a change that applies to it.
         """
         if not self.takes_part(src, tag.round_index):
             return True
@@ -162,7 +165,7 @@ class MemberLog:
 
     @classmethod
     def load(cls, saved: Mapping[str, Any], *, lead: int = 1) -> MemberLog:
-        """Return the log that `dump` gave."""
+        """Return the log from the JSON that `dump` returned."""
         log = cls((), lead=lead)
         log._versions = [(s, Members(e, tuple(w))) for s, e, w in saved["versions"]]
         log.newest_started = saved["newest_started"]

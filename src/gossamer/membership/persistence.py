@@ -19,26 +19,26 @@ def begun(plan: RunSpec, run_id: str, *, now_s: float) -> Membership:
     membership = Membership(plan, run_id, now_s=now_s)
     membership.phase = "running"
     membership.log = MemberLog(tuple(range(plan.num_workers)), lead=LEAD_ROUNDS)
-    for seat in membership.seats:
-        seat.address = f"{seat.role}-{seat.worker}"
-        seat.incarnation = 1
-        seat.phase = "running"
-        seat.attached = seat.ever_attached = True
-        seat.last_progress_s = seat.last_report_s = now_s
-        membership.enter(seat, "seed")
+    for record in membership.seats:
+        record.address = f"{record.role}-{record.worker}"
+        record.incarnation = 1
+        record.phase = "running"
+        record.attached = record.ever_attached = True
+        record.last_progress_s = record.last_report_s = now_s
+        membership.enter(record, "seed")
     membership.take_events()
     return membership
 
 
 def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]:
-    """Return what has to be stored, as JSON.
+    """Return the part of a membership that has to be stored, as JSON.
 
     Args:
-        with_leases: for a clock that goes on from the same time, as a simulated one does. Otherwise
-            all leases begin anew.
+        with_leases: for a clock that continues from the same time, as a simulated one does.
+            Otherwise all leases restart.
     """
-    is_unheard = any(seat.settling for seat in membership.seats)
-    leases = {"leases": [seat.lease() for seat in membership.seats]} if with_leases else {}
+    is_settling = any(record.settling for record in membership.seats)
+    leases = {"leases": [record.lease() for record in membership.seats]} if with_leases else {}
     return {
         **leases,
         "run_id": membership.run_id,
@@ -48,19 +48,19 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
         "phase": membership.phase,
         "revision": membership.revision,
         "log": membership.log.dump(),
-        "seats": [seat.dump() for seat in membership.seats],
+        "seats": [record.dump() for record in membership.seats],
         "losses": [loss.model_dump(mode="json") for loss in membership.losses],
-        "leaving": sorted(membership.leaving.union(membership.were_leaving if is_unheard else ())),
+        "leaving": sorted(membership.leaving.union(membership.were_leaving if is_settling else ())),
     }
 
 
 def load(
     plan: RunSpec, saved: dict[str, Any], *, now_s: float, settled: bool = False
 ) -> Membership:
-    """Return the membership that `dump` gave.
+    """Return the membership from the JSON that `dump` returned.
 
     Args:
-        settled: its processes are there as they were. Otherwise each of them is waited for.
+        settled: its processes are known to be unchanged. Otherwise each has to report first.
     """
     membership = Membership(
         plan, saved["run_id"], history=saved["history"], base=saved.get("base", 0), now_s=now_s
@@ -69,58 +69,59 @@ def load(
     membership.revision = saved["revision"] + 1
     membership.generation = saved["generation"]
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
-    membership.seats = [MemberRecord.load(seat, now_s) for seat in saved["seats"]]
+    membership.seats = [MemberRecord.load(record, now_s) for record in saved["seats"]]
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
-    # Processes may have ended in order meanwhile; new ones are there to go on.
+    # The drained processes may have ended meanwhile; new ones are meant to continue the run.
     (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
-    for seat, lease in zip(membership.seats, saved.get("leases", ()), strict=False):
-        seat.resume(lease)
-    for seat in membership.seats:
-        if seat.alive and settled:
-            seat.attached = True
-            seat.settling = False
-        elif seat.alive:
-            seat.suspicion = Suspicion(now_s + plan.keepalive_s)
+    for record, lease in zip(membership.seats, saved.get("leases", ()), strict=False):
+        record.resume(lease)
+    for record in membership.seats:
+        if record.alive and settled:
+            record.attached = True
+            record.settling = False
+        elif record.alive:
+            record.suspicion = Suspicion(now_s + plan.keepalive_s)
     return membership
 
 
 def rebuild(
     plan: RunSpec, view: View, *, came: Iterable[MemberRecord] = (), now_s: float
 ) -> Membership:
-    """Return the membership as a worker's view shows it, as the stored one is lost.
+    """Rebuild the membership from a worker's view, because the stored one is lost.
 
-    Processes that waited are given up and join again, since the view does not say which checkpoints
-    they have. Raises `EventRefused` if the view does not fit the plan.
+    Processes that were waiting are evicted and join again, since the view does not say which
+    checkpoints they have. Raises `EventRefused` if the view does not fit the plan.
 
     Args:
-        came: places that processes have taken since. These join again too, and the processes that
-            the view shows in their places are given up.
+        came: the records of processes that have joined since. These join again too, and the
+            processes that the view shows with their peer ids are evicted.
     """
-    _check_places(view, plan.num_peers)
-    came = [seat for seat in came if seat.alive]
+    _check_peer_ids(view, plan.num_peers)
+    came = [record for record in came if record.alive]
     known = [peer.worker for peer in view.peers] + [loss.worker for loss in view.losses]
-    seats = new_records(plan, 1 + max([*known, *(seat.worker for seat in came)], default=0))
+    records = new_records(plan, 1 + max([*known, *(record.worker for record in came)], default=0))
     for loss in view.losses:
-        seats[loss.worker].cause, seats[loss.worker].reason = loss.cause, loss.reason
+        records[loss.worker].cause = loss.cause
+        records[loss.worker].reason = loss.reason
     for peer in view.peers:
-        seat = seats[peer.worker]
-        seat.address = peer.address
-        seat.incarnation = peer.incarnation
-        seat.phase = peer.phase
-        seat.entry = view.entry(peer.worker)
-        seat.ever_attached = True
-        seat.attempts = 0 if seat.entry is None else seat.entry.attempt
-        seat.rounds_completed = int(seat.role == "syncer")  # it may have merged
-        if seat.phase == "waiting":
-            seat.phase = "lost"
-            seat.entry = None
-            seat.reason = _ASKS_AGAIN
+        record = records[peer.worker]
+        record.address = peer.address
+        record.incarnation = peer.incarnation
+        record.phase = peer.phase
+        record.entry = view.entry(peer.worker)
+        record.ever_attached = True
+        record.attempts = 0 if record.entry is None else record.entry.attempt
+        record.rounds_completed = int(record.role == "syncer")  # it may have merged
+        if record.phase == "waiting":
+            record.phase = "lost"
+            record.entry = None
+            record.reason = _ASKS_AGAIN
     for newcomer in came:
-        seat = seats[newcomer.worker]
-        seat.incarnation = 1 + max(seat.incarnation, newcomer.incarnation)  # neither's
-        seat.phase = "lost"
-        seat.entry = None
-        seat.reason = _ASKS_AGAIN
+        record = records[newcomer.worker]
+        record.incarnation = 1 + max(record.incarnation, newcomer.incarnation)  # neither's
+        record.phase = "lost"
+        record.entry = None
+        record.reason = _ASKS_AGAIN
     saved = {
         "run_id": view.run_id,
         "generation": max((entry.generation for entry in view.entries), default=0),
@@ -128,7 +129,7 @@ def rebuild(
         "phase": view.phase,
         "revision": view.revision,
         "log": dict(view.log),
-        "seats": [seat.dump() for seat in seats],
+        "seats": [record.dump() for record in records],
         "losses": [loss.model_dump(mode="json") for loss in view.losses],
         "leaving": view.leaving,
     }
@@ -138,14 +139,14 @@ def rebuild(
     return membership
 
 
-def _check_places(view: View, total: int) -> None:
-    """Raise `EventRefused` for a view with places that the run does not have."""
+def _check_peer_ids(view: View, total: int) -> None:
+    """Raise `EventRefused` for a view with peer ids that the run does not have."""
     versions = view.log.versions
-    places = {place for _, _, workers in versions for place in workers}
-    places |= {peer.worker for peer in view.peers} | {loss.worker for loss in view.losses}
-    places |= {entry.worker for entry in view.entries}
-    places |= {entry.donor for entry in view.entries if entry.donor is not None}
-    if not versions or versions[0][0] != 0 or max(places, default=0) >= total:
+    peer_ids = {peer_id for _, _, workers in versions for peer_id in workers}
+    peer_ids |= {peer.worker for peer in view.peers} | {loss.worker for loss in view.losses}
+    peer_ids |= {entry.worker for entry in view.entries}
+    peer_ids |= {entry.donor for entry in view.entries if entry.donor is not None}
+    if not versions or versions[0][0] != 0 or max(peer_ids, default=0) >= total:
         raise EventRefused(
             "malformed", f"the view does not fit a run of {total} processes", permanent=True
         )

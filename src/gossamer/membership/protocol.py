@@ -21,7 +21,7 @@ PROTOCOL = 6  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
-LEAD_ROUNDS = 2  # reports lag: a change leaves the round alone that may just be starting
+LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
 Counter = Annotated[int, Field(ge=0, lt=1 << 53)]
@@ -36,7 +36,7 @@ Role = Literal["worker", "syncer"]
 # joining    a donor's state is on its way
 # running    takes part
 # finished   has done the last round, or came too late for it
-# lost       gone, or given up
+# lost       gone, or evicted
 Phase = Literal["waiting", "joining", "running", "finished", "lost"]
 RunPhase = Literal["gathering", "running", "ended"]
 Start = Literal["wait", "seed", "checkpoint", "donor", "learners", "over"]
@@ -74,14 +74,14 @@ class JoinRequest(Message):
 
 
 class ReserveRequest(Message):
-    """A request for a place before joining, as the place decides which part of the data is used."""
+    """A request for a worker index before joining, as it decides which data the program loads."""
 
     worker: Index | None  # None: any index that is free
     address: Short  # where something listens for as long as the process lives, HOST:PORT
 
 
 class Reserved(Message):
-    """The place that is reserved for a process."""
+    """The worker index that is reserved for a process."""
 
     worker: Index
     num_workers: Counter
@@ -91,13 +91,13 @@ class Reserved(Message):
 class Busy(Message):
     """Work of unknown length between two steps, for which the others wait."""
 
-    number: Counter  # counts those of this process
+    number: Counter  # counts the busy periods of this process
     reason: Short
     # From its beginning. None: it is Gossamer's own, and may last for as long as it advances.
     at_most_s: Annotated[float, Field(gt=0, le=LONGEST_BUSY_S)] | None = None
 
     def described(self) -> str:
-        """Return it as text that follows "worker 3 is"."""
+        """Return the text that follows "worker 3 is" in a message."""
         bound = "" if self.at_most_s is None else f", for at most {self.at_most_s:g} s"
         return f"busy with {self.reason}{bound}"
 
@@ -114,7 +114,7 @@ class Peer(Message):
 
 
 class Entry(Message):
-    """The way in which a worker enters the run: the source of its state, and its first round.
+    """How a worker enters the run: the source of its state, and its first round.
 
     wait         not decided yet
     seed         from the run's seed, round 0
@@ -138,7 +138,7 @@ class Entry(Message):
 
 
 class Loss(Message):
-    """A worker that left or was given up."""
+    """A worker that left or was evicted."""
 
     worker: Index
     incarnation: Counter
@@ -173,27 +173,27 @@ class View(Message):
     peers: tuple[Peer, ...]
     entries: tuple[Entry, ...]
     losses: tuple[Loss, ...]  # the newest few
-    leaving: tuple[Index, ...] = ()  # dismissed: each ends before the first round without it
+    leaving: tuple[Index, ...] = ()  # being drained: each ends before its first round out
     # Names whose certificates were revoked, each with the edition that is valid.
     editions: tuple[tuple[Short, Counter], ...] = ()
 
     def peer(self, worker: int) -> Peer | None:
-        """Return the process with this index; None if there was never one."""
+        """Return the process with this peer id; None if there has never been one."""
         return next((peer for peer in self.peers if peer.worker == worker), None)
 
     def running_workers(self) -> tuple[int, ...]:
-        """Workers, without syncers, that take part; sorted."""
-        return self._those("worker", "running")
+        """Return the workers that take part, without syncers; sorted."""
+        return self._peers_with("worker", "running")
 
     def joining_workers(self) -> tuple[int, ...]:
         """Return the workers that wait for a donor's state; sorted."""
-        return self._those("worker", "joining")
+        return self._peers_with("worker", "joining")
 
     def running_syncers(self) -> tuple[int, ...]:
         """Return the syncers that take part; sorted."""
-        return self._those("syncer", "running")
+        return self._peers_with("syncer", "running")
 
-    def _those(self, role: Role, phase: Phase) -> tuple[int, ...]:
+    def _peers_with(self, role: Role, phase: Phase) -> tuple[int, ...]:
         found = (p.worker for p in self.peers if p.role == role and p.phase == phase)
         return tuple(sorted(found))
 
@@ -203,7 +203,7 @@ class View(Message):
 
 
 class JoinReply(Message):
-    """The identity of a process that was accepted, and the run as it is."""
+    """The identity of a process that was accepted, and the current view of the run."""
 
     worker: Index
     incarnation: Counter
@@ -214,7 +214,7 @@ class JoinReply(Message):
 
 
 class FromProcess(Message):
-    """Base of the messages of a process that has a place."""
+    """Base of the messages of a process that has joined."""
 
     worker: Index
     run_id: Identity
@@ -222,7 +222,7 @@ class FromProcess(Message):
 
 
 class WatchRequest(FromProcess):
-    """A request for all views from now on, by which a restarted coordinator knows who lives."""
+    """A subscription to the run's views; it also shows a restarted coordinator who is alive."""
 
     round_started: RoundOrNone
     rounds_completed: Counter
@@ -238,7 +238,7 @@ class RestoreRequest(FromProcess):
 
 
 class Figures(Message):
-    """A worker's figures for people: a report has them, and the status shows them."""
+    """A worker's statistics, which its reports carry and the status shows."""
 
     loss: float | None = None  # mean training loss of the newest round; None where not finite
     utilization: Annotated[float, Field(ge=0, le=1)] = 0.0
@@ -286,7 +286,7 @@ class Accepted(Message):
 
 
 class ReassignRequest(FromProcess):
-    """A request for another donor, as the state does not get from the present one to the joiner.
+    """A request for another donor, because the current one's state does not reach the joiner.
 
     The joiner or its donor asks.
     """
@@ -314,13 +314,13 @@ class LeaveRequest(FromProcess):
 
 
 class DismissRequest(Message):
-    """A request that one worker ends in order, after which it may come back; or that all end."""
+    """A request to drain one worker, which may come back later, or to stop all processes."""
 
     worker: Index | None  # None: all
 
 
 class Dismissed(Message):
-    """A worker that ends in order before `round`, while the others go on."""
+    """The answer to a `DismissRequest`: the first round without the drained workers."""
 
     round: Counter
 
@@ -330,7 +330,7 @@ class StatusRequest(Message):
 
 
 class WorkerStatus(Figures):
-    """One worker, for people."""
+    """One process's entry in the status."""
 
     worker: Index
     role: Role
@@ -344,7 +344,7 @@ class WorkerStatus(Figures):
     donor: Index | None  # where its state comes from, while joining
     joiners: tuple[Index, ...]  # those that it is the donor of
     why: Text  # how it was lost; empty where it was not
-    waits_for: tuple[Index, ...] = ()  # who are behind it in its round, or out of its reach
+    waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()
 
 
@@ -357,7 +357,7 @@ class Event(Message):
 
 
 class Status(Message):
-    """The whole run, for people."""
+    """The status of the whole run, as `gossamer status` shows it."""
 
     run_id: Identity
     phase: RunPhase
@@ -406,7 +406,7 @@ class MalformedMessage(ValueError):
 
 
 def encode(message: Message) -> bytes:
-    """Return a message as it is sent."""
+    """Return the bytes of a message, in its envelope."""
     body = message.model_dump(mode="json")
     envelope = {"protocol": PROTOCOL, "kind": NAMES[type(message)], "body": body}
     return json.dumps(envelope, separators=(",", ":"), allow_nan=False).encode()

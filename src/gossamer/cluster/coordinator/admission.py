@@ -1,4 +1,4 @@
-"""The checks of a request before the membership gets it. They raise `EventRefused`."""
+"""Checks requests before the membership gets them; each check raises `EventRefused`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def read(data: bytes, kind: type[M]) -> M:
 def refusal(error: EventRefused, context: Any) -> Refusal:
     """Return the answer to a request that is refused.
 
-    Another protocol is logged here as well, as this machine may be the one to update.
+    A protocol mismatch is logged here as well, as this host may be the one to update.
     """
     if error.code == "protocol":
         _log.warning("a process at %s is refused: %s", context.peer(), error)
@@ -49,15 +49,15 @@ def refusal(error: EventRefused, context: Any) -> Refusal:
 
 
 def certified_peer(context: Any, worker: int | None, plan: RunSpec) -> int:
-    """Return the place in a peer's certificate. Refuse it if that is not `worker`, where given."""
+    """Return the peer id in the caller's certificate; refuse it if `worker` names another."""
     name = common_name_of(context)
-    place = peer_id_of(name, plan.num_workers, plan.num_syncers)
-    if place is None or worker not in (None, place):
+    peer_id = peer_id_of(name, plan.num_workers, plan.num_syncers)
+    if peer_id is None or worker not in (None, peer_id):
         wanted = "a worker" if worker is None else f"worker {worker}"
         raise EventRefused(
             "identity", f"the certificate of {name!r} is not that of {wanted}", permanent=True
         )
-    return place
+    return peer_id
 
 
 def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreRequest) -> None:

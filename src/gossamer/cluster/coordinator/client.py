@@ -1,9 +1,9 @@
 """The client of the coordinator, for workers, syncers and commands.
 
 Permanent errors end a call at once: a refused certificate, another protocol, another configuration.
-Temporary ones are retried with growing pauses: the coordinator restarts, or a place is still taken
-by a process that has just died. A coordinator that has ended with its run cannot be told from one
-that restarts, so a process that can do nothing without it gives up after `AWAY_PATIENCE_S`.
+Temporary ones are retried with growing pauses: the coordinator restarts, or a peer id is still held
+by a process that has just died. A coordinator that has ended with its run looks like one that
+restarts, so a process that can do nothing without it stops waiting after `AWAY_PATIENCE_S`.
 
 A coordinator that has lost its store is sent the run's state, and takes the run over. If it holds
 another run, a process that trains continues without it, and keeps asking.
@@ -58,7 +58,7 @@ from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 from gossamer.utils.fingerprint import canonical, fingerprint
 
 SERVICE = "gossamer.Coordinator"
-FORGOTTEN = "forgotten"  # code of a refusal: the coordinator can be told of the run by `Restore`
+FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`
 AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
 _PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _TEMPORARY = frozenset(
@@ -100,11 +100,11 @@ class Client:
 
     Args:
         address: HOST:PORT of the coordinator.
-        credentials: this process's certificate; None only for an address on this machine.
+        credentials: this process's certificate; None only for a loopback address.
         keepalive_s: the run's; a connection without an answer for so long is replaced.
         gives_up_s: after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for the log.
 
-    Raises `ConfigError` for an address elsewhere without credentials.
+    Raises `ConfigError` for another host's address without credentials.
     """
 
     def __init__(
@@ -123,9 +123,9 @@ class Client:
         self.me: JoinReply | None = None
         self._joined: JoinRequest | None = None
         self._view: View | None = None  # the newest
-        self._other_run = ""  # what a coordinator says that holds another run
+        self._other_run = ""  # the refusal of a coordinator that holds another run
         self.connected = False
-        self._follows = asyncio.Event()  # the run; not between leaving it and joining it again
+        self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
         self._random = random.Random(uuid.uuid4().int)  # spreads the retries
@@ -143,7 +143,7 @@ class Client:
     async def reserve(
         self, *, address: str, worker: int | None = None, patience_s: float = 120.0
     ) -> Reserved:
-        """Reserve a place until `join`; wait for the coordinator if it cannot be reached.
+        """Reserve a worker index until `join`; wait for the coordinator if it is unreachable.
 
         Args:
             address: where something listens for as long as this process lives.
@@ -152,7 +152,7 @@ class Client:
         Raises as `join` does.
         """
         request = ReserveRequest(worker=worker, address=address)
-        return await self._persist("Reserve", request, Reserved, patience_s, idle=True)
+        return await self._call_with_retries("Reserve", request, Reserved, patience_s, idle=True)
 
     async def join(
         self,
@@ -176,7 +176,7 @@ class Client:
             run_id: the run that the local state belongs to; None without one.
             checkpoint_rounds: rounds completed in each checkpoint that is there.
             generation, left_out: of these checkpoints, see `JoinRequest`.
-            patience_s: how long to wait for a place that is taken.
+            patience_s: how long to wait for a peer id that is taken.
 
         Raises `JoinRefused`, `ConfigError` if no connection is possible, and `RunFailed` if the
         coordinator cannot be reached for `AWAY_PATIENCE_S`.
@@ -193,7 +193,7 @@ class Client:
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
         )
-        self.me = await self._persist("Join", request, JoinReply, patience_s, idle=True)
+        self.me = await self._call_with_retries("Join", request, JoinReply, patience_s, idle=True)
         self._joined, self._view = request, self.me.view
         self._follows.set()
         return self.me
@@ -204,7 +204,7 @@ class Client:
         Args:
             position: returns the newest round started (or -1), and the rounds completed.
 
-        Raises `OutOfSync` where this worker was given up.
+        Raises `OutOfSync` if this process was evicted.
         """
         failures = 0
         while True:
@@ -223,7 +223,7 @@ class Client:
                 async for data in stream:
                     view = self._view = self._read(data, View)
                     failures = 0
-                    self._back()
+                    self._note_connected()
                     yield view
                 raise _Away("the coordinator has hung up")
             except (grpc.aio.AioRpcError, _Away, ConfigError) as error:
@@ -233,17 +233,17 @@ class Client:
                 stream.cancel()
 
     async def _why_lost(self, error: grpc.aio.AioRpcError | _Away | ConfigError) -> str | None:
-        """Return why the run cannot be followed; None where the coordinator has it again."""
+        """Return why the watch stream cannot be resumed; None if the run was just restored."""
         try:
             if isinstance(error, ConfigError):
                 raise error
             if isinstance(error, _Away) and _code(error) == FORGOTTEN:
                 return await self._restore()
-            return await self._away(error)
+            return await self._describe_failure(error)
         except ConfigError as refused:
-            return self._do_without(refused)
+            return self._tolerate(refused)
 
-    def _do_without(self, error: ConfigError) -> str:
+    def _tolerate(self, error: ConfigError) -> str:
         """Return the text of a permanent error, if this process takes part in a run.
 
         Training continues if the coordinator was started again with other certificates or by
@@ -271,20 +271,20 @@ class Client:
         return None
 
     async def report(self, standing: Standing) -> bool:
-        """Report how far this process is; without retries, as the next report replaces this one.
+        """Report this process's progress; without retries, as the next report replaces this one.
 
-        Returns whether the coordinator has it. Raises `OutOfSync` if this process was given up.
+        Returns whether the coordinator has it. Raises `OutOfSync` if this process was evicted.
         """
         if not self._follows.is_set():
             return False
         try:
             await self._call("Report", Report(**self._identity(), **dict(standing)), Accepted)
         except _Away as error:
-            if _code(error) != FORGOTTEN:  # `watch` tells it
-                self._lost(str(error))
+            if _code(error) != FORGOTTEN:  # `watch` restores the run
+                self._note_unreachable(str(error))
             return False
         except ConfigError as error:
-            self._do_without(error)
+            self._tolerate(error)
             return False
         return True
 
@@ -294,7 +294,7 @@ class Client:
         Raises `RunFailed` if the coordinator cannot be reached; the joiner has then given up too.
         """
         request = ReassignRequest(**self._identity(), joiner=joiner, attempt=attempt, reason=reason)
-        return await self._persist("Reassign", request, View, idle=True)
+        return await self._call_with_retries("Reassign", request, View, idle=True)
 
     async def leave(
         self,
@@ -306,10 +306,10 @@ class Client:
         mixing: Mixing | None = None,
         timeout_s: float = 2.0,
     ) -> bool:
-        """Tell the coordinator that this process leaves; return whether it has heard it.
+        """Notify the coordinator that this process leaves; return whether it has confirmed that.
 
-        Raises `OutOfSync` if this process was given up before; `TooLate` if it has finished, and
-        the others have gone on without it.
+        Raises `OutOfSync` if this process was evicted before; `TooLate` if it has finished, and the
+        others have continued without it.
         """
         request = LeaveRequest(
             **self._identity(),
@@ -321,12 +321,12 @@ class Client:
         )
         try:
             async with asyncio.timeout(timeout_s):
-                await self._persist("Leave", request, Accepted)
+                await self._call_with_retries("Leave", request, Accepted)
                 return True
         except TimeoutError:
             return False
         except ConfigError as error:
-            self._do_without(error)
+            self._tolerate(error)
             return False
         finally:
             # If the coordinator loses its store now, the others tell it that this process takes
@@ -335,16 +335,16 @@ class Client:
                 self._follows.clear()
 
     async def drain(self, worker: int | None) -> int:
-        """Let a worker end in order, or all if None; return the first round without them.
+        """Drain a worker, or all if None; return the first round without them.
 
         Raises as `join` does.
         """
         request = DismissRequest(worker=worker)
-        return (await self._persist("Dismiss", request, Dismissed, idle=True)).round
+        return (await self._call_with_retries("Dismiss", request, Dismissed, idle=True)).round
 
     async def status(self) -> Status:
         """Return the status of the run. Raises as `join` does."""
-        return await self._persist("Status", StatusRequest(), Status, idle=True)
+        return await self._call_with_retries("Status", StatusRequest(), Status, idle=True)
 
     def check_reach(self) -> None:
         """Raise an error if a process that needs the coordinator should not wait for it any longer.
@@ -364,7 +364,7 @@ class Client:
                 f"process"
             )
 
-    # ----------------------------------------------------------------------------------- machinery
+    # -------------------------------------------------------------------------------------- helpers
 
     def _identity(self) -> dict[str, Any]:
         if self.me is None:
@@ -375,7 +375,7 @@ class Client:
             "incarnation": self.me.incarnation,
         }
 
-    async def _persist(
+    async def _call_with_retries(
         self,
         method: str,
         request: Message,
@@ -384,7 +384,7 @@ class Client:
         *,
         idle: bool = False,
     ) -> M:
-        """Call until there is an answer.
+        """Repeat a call until there is an answer.
 
         Args:
             patience_s: how long to retry a temporary refusal; None: for ever.
@@ -400,11 +400,11 @@ class Client:
                 failures = 2 if _code(away) == UNDECIDED else failures + 1
                 if away.refusal is None or _code(away) in ("run", FORGOTTEN):
                     refused_since_s = None
-                    self._lost(str(away))
+                    self._note_unreachable(str(away))
                     if idle:
                         self.check_reach()
                 else:
-                    self._back()
+                    self._note_connected()
                     if refused_since_s is None:
                         refused_since_s = loop.time()
                         until = "" if patience_s is None else f" for up to {patience_s:g} s"
@@ -421,9 +421,9 @@ class Client:
             with cancellable():
                 data = await call(encode(request), timeout=self._call_timeout_s)
         except grpc.aio.AioRpcError as error:
-            raise _Away(await self._away(error)) from None
+            raise _Away(await self._describe_failure(error)) from None
         answer = self._read(data, kind)
-        self._back()
+        self._note_connected()
         return answer
 
     def _read(self, data: bytes, kind: type[M]) -> M:
@@ -434,7 +434,7 @@ class Client:
         if not isinstance(answer, Refusal):
             return answer
         if answer.code == "expelled":  # from the run that it holds
-            self._back()
+            self._note_connected()
             raise OutOfSync(answer.message)
         if answer.code == SUPERSEDED:
             raise TooLate(answer.message)
@@ -444,7 +444,7 @@ class Client:
             self._note_other_run(answer.message)
         raise _Away(answer.message, answer)
 
-    async def _away(self, error: grpc.aio.AioRpcError | _Away) -> str:
+    async def _describe_failure(self, error: grpc.aio.AioRpcError | _Away) -> str:
         """Return the text of a temporary failure. Raises `ConfigError` for a permanent one."""
         if isinstance(error, _Away):
             return str(error)
@@ -461,11 +461,11 @@ class Client:
 
     async def _pause(self, lost: str | None, failures: int) -> None:
         if lost is not None:
-            self._lost(lost)
+            self._note_unreachable(lost)
         pause_s = _PAUSES_S[min(failures, len(_PAUSES_S)) - 1]
         await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
 
-    def _lost(self, why: str) -> None:
+    def _note_unreachable(self, why: str) -> None:
         if self.connected:
             _log.warning("the coordinator at %s is out of reach (%s)", self.address, why)
         elif self._away_since_s is None:
@@ -485,7 +485,7 @@ class Client:
         if self._away_since_s is None:
             self._away_since_s = asyncio.get_running_loop().time()
 
-    def _back(self) -> None:
+    def _note_connected(self) -> None:
         if self._away_since_s is not None:
             _log.warning("connected with the coordinator at %s", self.address)
         self.connected = True
@@ -494,5 +494,5 @@ class Client:
 
 
 def _code(away: _Away) -> str:
-    """Return the code of the refusal behind it; empty if there is none."""
+    """Return the code of the refusal behind an error; empty if there is none."""
     return "" if away.refusal is None else away.refusal.code

@@ -7,12 +7,12 @@ import time
 
 
 class Clock:
-    """The machine's own time."""
+    """The host's monotonic clock."""
 
     def now(self) -> float:
         """Return the seconds since some moment; they never go back."""
         return time.monotonic()
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Wait for `seconds`."""
         await asyncio.sleep(seconds)

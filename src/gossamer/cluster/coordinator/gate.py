@@ -17,7 +17,7 @@ class Gate:
 
     Args:
         credentials: the coordinator's; with None nothing is ever revoked or expires.
-        saved: what `dump` gave. That of another authority says nothing about these certificates.
+        saved: what `dump` returned. The entries of other authorities are kept, but not applied.
 
     Attributes:
         editions: the valid edition of each name that was revoked.
@@ -56,11 +56,11 @@ class Gate:
             raise EventRefused(REVOKED, why_revoked(identity.name), permanent=True)
 
     def note(self, identity: Identity) -> None:
-        """Note the certificate of a process that takes part."""
+        """Record when the certificate of a process that takes part expires."""
         self._ends[identity.name] = identity.end
 
     def check_dates(self, identity: Identity) -> None:
-        """Raise `EventRefused` for a process that is still connected, but can reach no other."""
+        """Raise `EventRefused` for an expired certificate, with which no peer can be reached."""
         if cause := expired({identity.name: identity.end}):
             raise EventRefused("expired", cause, permanent=True)
 

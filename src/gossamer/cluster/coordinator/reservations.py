@@ -1,4 +1,4 @@
-"""Reserves places for processes that have yet to join."""
+"""Reserves worker indices for programs that need theirs before they join."""
 
 from __future__ import annotations
 
@@ -23,40 +23,40 @@ _log = logging.getLogger(__name__)
 
 
 class Reservation(NamedTuple):
-    """A place that is reserved for the process that listens at `address`."""
+    """A worker index that is reserved for the process that listens at `address`."""
 
     address: str
     until_s: float
 
 
 class Reservations:
-    """The reserved places; the run does not wait for their processes.
+    """The reserved worker indices; the run does not wait for their processes.
 
     A reservation holds while something listens at the address that the process gave, and for
-    `RESERVED_S` at most. This is checked when another process needs the place.
+    `RESERVED_S` at most. This is checked when another process needs the index.
 
     Args:
-        seats: returns the present places of the run.
+        records: returns the current records of the run's processes.
         now: returns the time in seconds.
     """
 
     def __init__(
-        self, plan: RunSpec, seats: Callable[[], Sequence[MemberRecord]], now: Callable[[], float]
+        self, plan: RunSpec, records: Callable[[], Sequence[MemberRecord]], now: Callable[[], float]
     ) -> None:
         self._plan = plan
-        self._seats = seats
+        self._records = records
         self._now = now
         self._held: dict[int, Reservation] = {}
 
     async def reserve(self, request: ReserveRequest) -> Reserved:
-        """Reserve a worker's place for a process, and return it.
+        """Reserve a worker index for a process, and return it.
 
-        Asking again from the same address gives the same place. Raises `EventRefused` if all are
+        Asking again from the same address gives the same index. Raises `EventRefused` if all are
         taken or reserved.
         """
         worker = self._free(request)
         if worker is None:
-            await self._forget_the_dead()
+            await self._drop_stale()
             worker = self._free(request)
         if worker is None:
             raise EventRefused("reserved", self._why_none(request.worker), permanent=False)
@@ -65,17 +65,17 @@ class Reservations:
         return Reserved(worker=worker, num_workers=plan.num_workers, num_rounds=plan.num_rounds)
 
     def end(self, worker: int) -> None:
-        """Remove the reservation of a place."""
+        """Remove the reservation of a worker index."""
         self._held.pop(worker, None)
 
     def _free(self, request: ReserveRequest) -> int | None:
         held = {worker for worker, kept in self._held.items() if kept.address != request.address}
         if request.worker is not None:  # whether it is taken is checked when the process joins
             return None if request.worker in held else request.worker
-        mine = [worker for worker in self._held if worker not in held]
-        return mine[0] if mine else free_peer_id(self._seats(), "worker", self._plan, held=held)
+        own = [worker for worker in self._held if worker not in held]
+        return own[0] if own else free_peer_id(self._records(), "worker", self._plan, held=held)
 
-    async def _forget_the_dead(self) -> None:
+    async def _drop_stale(self) -> None:
         held = dict(self._held)
         patience_s = self._plan.keepalive_s
         answers = await asyncio.gather(*(dial(kept.address, patience_s) for kept in held.values()))
@@ -99,12 +99,12 @@ class Reservations:
 async def reserve_index(
     client: Client, *, listen: str, advertise: str | None = None, worker: int | None = None
 ) -> tuple[Reserved, socket.socket]:
-    """Reserve a place for this process; the reservation holds while the returned socket listens.
+    """Reserve an index for this process; the reservation holds while the returned socket listens.
 
     Args:
         listen: HOST:PORT of this machine; port 0 takes a free one.
         advertise: the address that others reach it at, if that differs.
-        worker: the place wanted; None: a free one.
+        worker: the index wanted; None: a free one.
 
     Raises `ConfigError` where nothing can listen there, and as `Client.reserve` does.
     """
@@ -118,19 +118,20 @@ async def reserve_index(
 
 
 async def _listening(listen: str) -> socket.socket:
-    """Return a socket that listens there; wait a while for the port of a killed process."""
+    """Return a socket that listens at `listen`; wait a while for the port of a killed process."""
     host, port = split_address(listen)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     loop = asyncio.get_running_loop()
-    began_s, is_told = loop.time(), False
+    began_s = loop.time()
+    has_warned = False
     while True:
         try:
             return socket.create_server((host, port), family=family)
         except OSError as error:
             if error.errno != errno.EADDRINUSE or loop.time() >= began_s + PORT_PATIENCE_S:
                 raise ConfigError(f"cannot listen at {listen}: {error}") from None
-        if not is_told:
-            is_told = True
+        if not has_warned:
+            has_warned = True
             _log.warning("%s is in use; waiting for it, up to %g s", listen, PORT_PATIENCE_S)
         await asyncio.sleep(0.2)
 

@@ -1,7 +1,9 @@
-"""The coordinator: a small process that decides which workers take part. No training data pass it.
+"""The coordinator: a small process that serves the membership over gRPC.
 
-It stores each decision before it tells anybody. So it can be killed, and started again at the same
-address; workers continue training meanwhile.
+No training data pass through it. It stores each decision (in SQLite) before it publishes it. So it
+can be killed, and started again at the same address; meanwhile workers continue with the view that
+they have. A coordinator that has lost its store rebuilds the membership from the newest view of a
+worker.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ from gossamer.membership.views import Notes, note_of, status_of, view_of
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_A_LIFE = 1 << 20  # more than a coordinator gives between two starts
-CERTIFICATES_EVERY_S = 1.0  # between two looks at revocations and at dates of expiry
+CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -82,8 +84,8 @@ class Coordinator:
     """One run's coordinator. `start` it, then `close` it.
 
     Args:
-        settings: see there.
-        credentials: the coordinator's certificate; None only where it listens on this machine.
+        settings: the run, the address to listen at, and the store.
+        credentials: the coordinator's certificate; None only if it listens on loopback.
         clock: replaced in tests.
         listener: called with each event, as (kind, fields).
 
@@ -105,7 +107,7 @@ class Coordinator:
         self._host, _ = protected_address(settings.listen, credentials)
         self._listener = listener
         self._store = Store(settings.store)
-        self._takes_over = False  # another run that workers have, unless this one has begun
+        self._takes_over = False  # may adopt the workers' run, unless its own has begun
         try:
             saved = self._store.load()
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
@@ -114,7 +116,7 @@ class Coordinator:
         except (ConfigError, CheckpointError):
             self._store.close()
             raise
-        self._lives: set[int] = set()  # whose revisions were given by this process
+        self._own_ranges: set[int] = set()  # the ranges of revisions that this process has used
         self._begin_revisions(self.membership.revision, known=self.membership.revision - 1)
         self._stored: tuple[int, int, bool] | None = None  # revision, newest round, history
         self._view = b""
@@ -124,12 +126,12 @@ class Coordinator:
             self._plan, lambda: self.membership.seats, self._clock.now
         )
         self._notes = Notes(self._plan.deadline_s)
-        self._watchers: dict[int, asyncio.Event] = {}  # by worker: set when it has to be told
+        self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
         self._closing = False
         self.ended = asyncio.Event()  # the run is over, or stopped in order
-        self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot go on
+        self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
     def _resume(self, saved: dict[str, Any] | None) -> Membership:
         """Return the stored run, or a new one."""
@@ -152,7 +154,7 @@ class Coordinator:
         return membership
 
     def _without_store(self, run_id: str, *, history: bool = False) -> Membership:
-        """Return a run that goes on from its workers' checkpoints."""
+        """Return the membership of a run that resumes from its workers' checkpoints."""
         now, base = self._clock.now(), random.getrandbits(32)
         return Membership(self._plan, run_id, history=history, base=base, now_s=now)
 
@@ -163,18 +165,18 @@ class Coordinator:
             newest: the newest revision that may have been used.
             known: the newest whose decisions are known here.
         """
-        life = newest // REVISIONS_A_LIFE + 1
+        range_index = newest // REVISIONS_A_LIFE + 1
         self._known = known
-        self.membership.revision = life * REVISIONS_A_LIFE
-        self._lives.add(life)
+        self.membership.revision = range_index * REVISIONS_A_LIFE
+        self._own_ranges.add(range_index)
 
     def _is_free_for(self, run_id: str | None) -> bool:
-        """Return whether it can take over that run, as its present one has not begun."""
+        """Return whether this coordinator can adopt another run, as its own has not begun."""
         is_other = run_id not in (None, self.membership.run_id)
         return is_other and self._takes_over and not self.membership.has_begun
 
-    def _lacks(self, run_id: str, revision: int, *, trains: bool) -> bool:
-        """Return whether a worker with a view of this revision knows more of the run than is here.
+    def _is_behind(self, run_id: str, revision: int, *, trains: bool) -> bool:
+        """Return whether a worker with a view of this revision knows more than this coordinator.
 
         This only counts until something is decided here: if the run has not begun, or while workers
         of the stored run have yet to be heard from.
@@ -184,15 +186,17 @@ class Coordinator:
             return self._is_free_for(run_id)
         if trains and membership.is_untouched:  # others have come with its checkpoints first
             return True
-        is_own = revision // REVISIONS_A_LIFE in self._lives and revision <= membership.revision
+        is_own = (
+            revision // REVISIONS_A_LIFE in self._own_ranges and revision <= membership.revision
+        )
         return revision > self._known and not is_own and any(s.settling for s in membership.seats)
 
-    def _ask_what_is_lost(self, run_id: str, revision: int = 0, *, trains: bool = True) -> None:
+    def _request_restore(self, run_id: str, revision: int = 0, *, trains: bool = True) -> None:
         """Refuse a worker that can restore the run, and ask for its view."""
-        if self._lacks(run_id, revision, trains=trains):
+        if self._is_behind(run_id, revision, trains=trains):
             raise EventRefused(FORGOTTEN, "the coordinator asks what run this is", permanent=False)
 
-    # --------------------------------------------------------------------------------------- life
+    # -------------------------------------------------------------------------------- start and end
 
     async def start(self) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
@@ -238,7 +242,7 @@ class Coordinator:
         return status_of(self.membership, now, events)
 
     async def _tick(self) -> None:
-        """End leases that run out."""
+        """Advance the membership's time periodically, which ends the leases that run out."""
         every_s = min(0.25, self._plan.deadline_s / 8)
         while True:
             await self._clock.sleep(every_s)
@@ -262,7 +266,7 @@ class Coordinator:
             self.failed.set_exception(error)
 
     def _commit(self) -> None:
-        """Store what has changed, tell all workers, and dial those whose connection is lost."""
+        """Store what has changed, broadcast the view, and dial workers whose connection is lost."""
         membership = self.membership
         newest = (membership.revision, membership.log.newest_started, membership.history)
         lazy = self._stored is not None and newest[0] == self._stored[0]
@@ -288,9 +292,11 @@ class Coordinator:
             self._note = note
             for watcher in self._watchers.values():
                 watcher.set()
-        stopped = membership.is_stopping and not any(seat.alive for seat in membership.seats)
+        stopped = membership.is_stopping and not any(record.alive for record in membership.seats)
         # Workers that come back after the last round may still have to average their models.
-        runs = any(seat.role == "worker" and seat.phase == "running" for seat in membership.seats)
+        runs = any(
+            record.role == "worker" and record.phase == "running" for record in membership.seats
+        )
         if (membership.phase == "ended" and not runs) or stopped:
             self.ended.set()
         for ping in membership.take_pings():
@@ -341,13 +347,13 @@ class Coordinator:
                 self._emit("warning", {"message": text})
 
     def _remove_holders(self, names: Iterable[str]) -> None:
-        """Give up the processes that have joined under these names before their revocation."""
+        """Evict the processes that joined under these names before their revocation."""
         for name in names:
-            place = peer_id_of(name, self._plan.num_workers, self._plan.num_syncers)
-            if place is not None:
-                self._reservations.end(place)
+            peer_id = peer_id_of(name, self._plan.num_workers, self._plan.num_syncers)
+            if peer_id is not None:
+                self._reservations.end(peer_id)
                 reason = "its certificate was revoked"
-                self.membership.remove(place, REVOKED, reason, self._clock.now())
+                self.membership.remove(peer_id, REVOKED, reason, self._clock.now())
 
     def _admit(self, context: Any, *, joins: bool = False) -> None:
         """Raise `EventRefused` for a caller whose certificate is revoked, or too old to join."""
@@ -377,7 +383,7 @@ class Coordinator:
             "Report": (Report, self._report),
             "Reassign": (ReassignRequest, self._reassign),
             "Leave": (LeaveRequest, self._leave),
-            "Dismiss": (DismissRequest, self._dismiss),
+            "Dismiss": (DismissRequest, self._drain),
             "Status": (StatusRequest, self._status),
         }
         handlers: dict[str, Any] = {
@@ -411,8 +417,8 @@ class Coordinator:
     async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
         worker = self._certified(context, request.worker)
         check_configuration(self.settings.configuration, request)
-        seats = [seat for seat in self.membership.seats if seat.ever_attached]
-        known = {split_address(seat.address)[0] for seat in seats}
+        records = [record for record in self.membership.seats if record.ever_attached]
+        known = {split_address(record.address)[0] for record in records}
         keepalive_s = self._plan.keepalive_s
         warnings = await check_address(request.address, self._host, keepalive_s, known=known)
         self._admit(context, joins=True)  # it may have been revoked meanwhile
@@ -423,12 +429,12 @@ class Coordinator:
             self._emit("restored", {"run_id": run_id, "worker": worker})
             text = f"going on with run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
-        seat = self.membership.join(request, now)
-        self._reservations.end(seat.worker)
+        record = self.membership.join(request, now)
+        self._reservations.end(record.worker)
         self._commit()
         return JoinReply(
-            worker=seat.worker,
-            incarnation=seat.incarnation,
+            worker=record.worker,
+            incarnation=record.incarnation,
             deadline_s=self._plan.deadline_s,
             report_every_s=self._plan.report_every_s,
             warnings=tuple(warnings),
@@ -439,17 +445,17 @@ class Coordinator:
         """Return the index that a peer may use: the one in its certificate, where it has one."""
         if self._credentials is None:
             return worker
-        place = certified_peer(context, worker, self._plan)
+        peer_id = certified_peer(context, worker, self._plan)
         if (caller := caller_of(context)) is not None:
             self._gate.note(caller)
-        return place
+        return peer_id
 
     async def _restore(self, request: RestoreRequest, context: Any) -> Accepted:
         """Take over the run of a worker, if this coordinator has lost it."""
         self._certified(context, request.worker)
         check_configuration(self.settings.configuration, request)
         view = request.view
-        if self._lacks(request.run_id, view.revision, trains=view.phase == "running"):
+        if self._is_behind(request.run_id, view.revision, trains=view.phase == "running"):
             is_here = request.run_id == self.membership.run_id and self.membership.is_untouched
             came = self.membership.seats if is_here else ()
             rebuilt = stored.rebuild(self._plan, view, came=came, now_s=self._clock.now())
@@ -462,7 +468,7 @@ class Coordinator:
     def _take_over(self, membership: Membership, *, known: int) -> None:
         """Replace the present run by one that was lost here, as it was at revision `known`."""
         if membership.run_id != self.membership.run_id:
-            self._lives.clear()
+            self._own_ranges.clear()
         former = self.membership.revision
         self.membership = membership
         self._begin_revisions(max(former, known), known=known)
@@ -472,7 +478,7 @@ class Coordinator:
     async def _report(self, request: Report, context: Any) -> Accepted:
         self._certified(context, request.worker)
         if request.round_started >= 0:  # others join again
-            self._ask_what_is_lost(request.run_id)
+            self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
         return Accepted(revision=self.membership.revision)
 
@@ -485,14 +491,14 @@ class Coordinator:
     async def _leave(self, request: LeaveRequest, context: Any) -> Accepted:
         self._certified(context, request.worker)
         if request.cause == "finished":
-            self._ask_what_is_lost(request.run_id)
+            self._request_restore(request.run_id)
         self.membership.leave(request, self._clock.now())
         return Accepted(revision=self.membership.revision)
 
-    async def _dismiss(self, request: DismissRequest, context: Any) -> Dismissed:
-        """Let a worker, or all, end in order.
+    async def _drain(self, request: DismissRequest, context: Any) -> Dismissed:
+        """Drain one worker, or all processes.
 
-        With certificates this takes the coordinator's, or for one worker its own.
+        With certificates this needs the coordinator's, or for one worker that worker's own.
         """
         if self._credentials is not None and common_name_of(context) != COORDINATOR:
             if request.worker is None:
@@ -507,13 +513,13 @@ class Coordinator:
         return self.status()
 
     async def _watch(self, data: bytes, context: Any) -> None:
-        """Send each new view, for as long as the worker is there."""
+        """Stream each new view to a process, for as long as it takes part."""
         try:
             self._admit(context)
             request = read(data, WatchRequest)
             self._certified(context, request.worker)
             trains = request.round_started >= 0
-            self._ask_what_is_lost(request.run_id, request.revision, trains=trains)
+            self._request_restore(request.run_id, request.revision, trains=trains)
             self.membership.attach(request, self._clock.now())
             self._commit()
         except EventRefused as error:
@@ -556,7 +562,7 @@ async def serve(
     Args:
         settings, credentials, listener: see `Coordinator`.
         stop: ends it early; the store keeps the run.
-        on_start: told the address that it listens at.
+        on_start: called with the address that it listens at.
         linger_s: how long it still answers after the run has ended.
 
     Returns the last status. Raises `ConfigError` or `CheckpointError`.

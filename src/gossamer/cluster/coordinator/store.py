@@ -43,7 +43,7 @@ COMMIT;
 
 
 def address_file(store: Path) -> Path:
-    """Return the file beside a store that has the address of its coordinator while that runs."""
+    """Return the file next to a store that holds its coordinator's address while that runs."""
     return Path(f"{store}{ADDRESS_SUFFIX}")
 
 
@@ -112,7 +112,7 @@ class Store:
         self._db.executescript("BEGIN IMMEDIATE; COMMIT;")
 
     def load(self) -> dict[str, Any] | None:
-        """Return the newest version, None if nothing was saved. Raises `CheckpointError`."""
+        """Return the stored state; None if nothing was saved. Raises `CheckpointError`."""
         try:
             row = self._db.execute("SELECT document FROM state").fetchone()
             document = None if row is None else _document(row[0])
@@ -130,7 +130,7 @@ class Store:
         *,
         lazy: bool = False,
     ) -> None:
-        """Replace the version, and add to the log of events (kind, fields).
+        """Replace the stored state, and append to the log of events (kind, fields).
 
         Args:
             lazy: do not wait for the disk.
