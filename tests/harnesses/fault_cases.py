@@ -198,7 +198,7 @@ class FaultCase:
         return struck if self.faulty is None else struck | {self.faulty.worker}
 
     def _is_known_gap(self, loss: dict[str, Any], task: Steps) -> bool:
-        """Return whether a faulty peer has caused a loss in a way that ARCHITECTURE.md lists."""
+        """Return whether a faulty peer has caused a loss in a way that failures.md lists."""
         fault = "" if self.faulty is None else self.faulty.fault
         if not self._reduces_all:
             return False
