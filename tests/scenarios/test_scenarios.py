@@ -255,7 +255,7 @@ def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its attempts fail at once, as the others are in a later epoch. It must not use all up."""
-    after = SimCoordinator._after
+    after = SimCoordinator._to_process
 
     def late(
         coordinator: SimCoordinator, place: int, action: Callable[..., object], *args: Any
@@ -265,7 +265,7 @@ def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
         else:
             after(coordinator, place, action, *args)
 
-    monkeypatch.setattr(SimCoordinator, "_after", late)
+    monkeypatch.setattr(SimCoordinator, "_to_process", late)
     faults = Faults(crashes=[CrashAt(worker=2, start=5, return_after=16)])
     case = FaultCase(0, DiLoCo(inner_steps=2), 3, 18, 10.0, 0.001, faults, (16.0,))
     assert case.run(Steps(3)).workers == (0, 1, 2)

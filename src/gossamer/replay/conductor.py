@@ -1,8 +1,8 @@
-"""Replaying a run: all of its processes in one, event by event in the order of their tapes.
+"""Replaying a run: all its processes in one, event by event in the order of their tapes.
 
-The next event of a process takes effect when the message that it names is there, which the replay
-of the sender makes. All tasks that it wakes run before the next event, as in `cluster.tape`. Where
-several processes can go on, the earliest event is taken, so that few messages have to be stored.
+A process's next event takes effect once the replay of its sender has produced the message that it
+names. All tasks that it wakes run before the next event, as in `cluster.storage.tape`. Where
+several processes are ready, the earliest event is taken, so that few messages have to be stored.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Replay:
 
     Args:
         parts: of all its processes, by the time of their start.
-        job: of the run, or another one for the same course of events ("what if").
+        job: of the run, or another one for the same sequence of events ("what if").
         until: rounds after which the workers' vectors are wanted; None: those of their ends.
         tell: called with the number of rounds that all workers have completed.
     """
@@ -98,7 +98,7 @@ class Replay:
                 if peer_id not in self._players and parts:
                     self._players[peer_id] = self._next_player(parts)
             if all(player.has_reached for player in self._players.values() if player.is_worker):
-                break  # those who are there already go on, as others may need what they send
+                break  # until then all continue, as others may need what they send
             ready = [player for player in self._players.values() if player.is_ready()]
             if not ready:
                 raise self._stuck()
@@ -107,7 +107,7 @@ class Replay:
                 await self._end(player)
             else:
                 await player.advance()
-                await asyncio.sleep(1e-9)  # all that it has woken has run
+                await asyncio.sleep(1e-9)  # lets all woken tasks run
         for player in list(self._players.values()):
             await self._end(player)
 
@@ -123,11 +123,11 @@ class Replay:
         return self._until is not None and part.is_worker and part.about["round"] >= self._until
 
     def _job_of(self, workers: int, rounds: int) -> Job:
-        """Return the job as it was for so many workers, before the run was resumed with others."""
+        """Return the job for these numbers of workers and rounds, which a resume may change."""
         job = self._jobs.get((workers, rounds))
         if job is None:
             training = self._job.training.model_copy(update={"workers": workers, "rounds": rounds})
-            # The task divides its data among the workers that it is told of.
+            # The task divides its data by the number of workers, so each job needs a copy.
             job = replace(self._job, training=training, task=copy.copy(self._job.task))
             self._jobs[workers, rounds] = job
         return job

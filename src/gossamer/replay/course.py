@@ -1,4 +1,4 @@
-"""Answers to a replayed method, as its tape has them and in the same order."""
+"""Gives a replayed method the answers on its tape, in the same order."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class TapeReplayer:
 
     Args:
         reader: of the tape.
-        began_us: what its clock shows at first.
-        passed: hears of each boundary that is passed: rounds completed, and whether the parameters
-            are those of the run.
+        began_us: initial time of the method's clock.
+        passed: called at each boundary with the rounds completed, and whether the parameters equal
+            those of the taped run.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class TapeReplayer:
         self._passed = passed
         self._asked: dict[Key, deque[asyncio.Future[TapedEvent]]] = {}
         self._views: dict[Key, Any] = {}
-        self._lives: dict[int, str] = {}  # of letters' senders
+        self._process_ids: dict[int, str] = {}  # by sender of letters
 
     # --------------------------------------------------------------------------- for the conductor
 
@@ -61,10 +61,11 @@ class TapeReplayer:
     def missing(self, *, begins: bool = False) -> Key | None:
         """Return what the next event needs that has not been sent yet; None where nothing is.
 
-        A task that goes on with it finds more at once, which has to be there too. So does a method
-        that begins.
+        The immediate events that follow it must be available too, as must those at the start of a
+        method (`begins`).
         """
-        event, lives = self._reader.next(), dict(self._lives)
+        event = self._reader.next()
+        process_ids = dict(self._process_ids)
         first = () if begins or event is None else (event,)
         for needed in (*first, *self._reader.at_once(len(first))):
             key: Key = needed.key
@@ -74,8 +75,8 @@ class TapeReplayer:
                 if not self._store.has(self._receiver, src, tag):
                     return key
             elif op == "poll":
-                step = _step_of(needed, lives)
-                if not self._store.has_letter(self._letter_key(key, lives), step):
+                step = _step_of(needed, process_ids)
+                if not self._store.has_letter(self._letter_key(key, process_ids), step):
                     return (*key, step)
         return None
 
@@ -104,7 +105,8 @@ class TapeReplayer:
         return await work
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
-        # First: what the process saved and gave away counts, also where it was killed right after.
+        # The work comes first: what the process saved or donated counts, even if it was killed
+        # right after.
         checksum = await work
         event = await self._answer(("boundary",))
         self._passed(completed, event.at in ((completed, checksum), (completed, None)))
@@ -119,15 +121,15 @@ class TapeReplayer:
         event = self._reader.next()
         if event is None or event.key != key:
             return None
-        step = _step_of(self._taken(), self._lives)
-        return self._store.open(self._letter_key(key, self._lives), step)
+        step = _step_of(self._taken(), self._process_ids)
+        return self._store.open(self._letter_key(key, self._process_ids), step)
 
     def leave(self) -> None:
-        """Do nothing: the tape is written."""
+        """Do nothing: a replay writes no tape."""
 
-    def _letter_key(self, key: Key, lives: dict[int, str]) -> tuple[int, int, str, int, str]:
+    def _letter_key(self, key: Key, process_ids: dict[int, str]) -> tuple[int, int, str, int, str]:
         _, src, kind, part = key
-        return self._receiver.peer_id, src, kind, part, lives[src]
+        return self._receiver.peer_id, src, kind, part, process_ids[src]
 
     def _taken(self) -> TapedEvent:
         event = self._reader.take()
@@ -153,15 +155,15 @@ class TapeReplayer:
                 self._asked.pop(key, None)
 
 
-def _step_of(event: TapedEvent, lives: dict[int, str]) -> int:
-    """Return the step of a letter that was taken, and note its sender's life."""
+def _step_of(event: TapedEvent, process_ids: dict[int, str]) -> int:
+    """Return the step of a letter that was taken, and note its sender's process id."""
     if isinstance(event.outcome, list):
-        step, lives[event.key[1]] = event.outcome
+        step, process_ids[event.key[1]] = event.outcome
         return int(step)
     return int(event.outcome)
 
 
 def _close(work: Awaitable[Any] | None) -> None:
-    """Do without work that was not begun."""
+    """Close a coroutine that will not be awaited."""
     if isinstance(work, Coroutine):
         work.close()

@@ -14,7 +14,7 @@ from gossamer.membership.protocol import LEAD_ROUNDS
 from gossamer.replay.tapes import TapedPart
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt
 
-_LINK_ERRORS = ("LinkFailed", "TimedOut")  # of a peer that lives: its link carries nothing
+_LINK_ERRORS = ("LinkFailed", "TimedOut")  # the peer is alive, and its link is down
 
 _STARTS = {
     "seed": "begins with the parameters of the seed",
@@ -27,12 +27,12 @@ _ENDS = {FINISHED: "finishes", **_LEFT}
 
 @dataclass(frozen=True)
 class TapedFault:
-    """One fault.
+    """A fault that the tapes show.
 
     Args:
-        told: in words.
+        told: its description.
         kind: the name of its setting in a recipe's `[faults]`.
-        fault: the same for a simulation whose rounds take as long.
+        fault: the equivalent fault in a simulation with rounds of the same length.
     """
 
     told: str
@@ -41,16 +41,16 @@ class TapedFault:
 
 
 class _Moment(NamedTuple):
-    """A place in a part: seconds since its process began, and the rounds completed by then."""
+    """A time in a part: seconds since its process began, and the rounds completed by then."""
 
     at_s: float
     completed: int
-    since_s: float  # the newest boundary
+    since_s: float  # seconds since the newest boundary
 
 
 @dataclass(frozen=True)
 class _Walk:
-    """One pass over a part.
+    """The boundaries and link failures of one part of a tape.
 
     Args:
         passed: its boundaries.
@@ -80,13 +80,13 @@ class _Walk:
         return cls(part, moment, passed, failures)
 
     def clock_s(self, moment: _Moment) -> float:
-        """Return a moment by the clock of its machine."""
+        """Return a moment by the clock of its host."""
         started: float = self.part.process["time_s"]
         return started + moment.at_s
 
     @property
     def died_s(self) -> float:
-        """Return when its process was last heard of, by its machine's clock."""
+        """Return the time of the part's last event, by its host's clock."""
         return self.clock_s(self.last)
 
 
@@ -106,7 +106,9 @@ class TapedRun:
             for before, after in pairwise(walk.passed)
         ]
         self.round_s = statistics.median(took_s) if took_s else 1.0
-        self.faults = sorted([*self._kills(), *self._cuts()], key=lambda fault: fault.fault.start)
+        self.faults = sorted(
+            [*self._kills(), *self._link_failures()], key=lambda fault: fault.fault.start
+        )
 
     def happenings(self) -> list[str]:
         """Return what each process did, one line for each of its parts."""
@@ -120,25 +122,25 @@ class TapedRun:
         return Faults(**faults, joins=self._joins(), leaves=self._leaves())
 
     def _joins(self) -> list[JoinAt]:
-        """Return when the workers came that the run was not planned with, in their order."""
-        came_s: dict[int, float] = {}  # by place
+        """Return the joins of workers beyond the planned number, in the order of their ids."""
+        came_s: dict[int, float] = {}  # by peer id
         for part in (walk.part for walk in self._workers):
             if part.peer_id >= part.process["workers"]:
                 came_s.setdefault(part.peer_id, self._start_at_s(part.began_s))
         return [JoinAt(start=s) for s in accumulate((came_s[p] for p in sorted(came_s)), max)]
 
     def _leaves(self) -> list[LeaveAt]:
-        """Return when workers were told to leave that have not come back."""
+        """Return the leaves of drained workers that did not come back."""
         leaves = []
         for walk in {walk.part.peer_id: walk for walk in self._workers}.values():
-            if walk.part.end in _LEFT and self._went_on_without(walk):
+            if walk.part.end in _LEFT and self._others_continued(walk):
                 lead = 1 if walk.part.process["syncers"] else LEAD_ROUNDS
                 told = _Moment(0.0, max(0, walk.last.completed - lead), 0.5 * self.round_s)
                 leaves.append(LeaveAt(worker=walk.part.peer_id, start=self._start_s(told)))
         return leaves
 
-    def _went_on_without(self, left: _Walk) -> bool:
-        """Return whether others went on; where all are stopped, each ends at its next boundary."""
+    def _others_continued(self, left: _Walk) -> bool:
+        """Return whether others continued; if all are stopped, each ends at its next boundary."""
         return any(
             walk.part.end == FINISHED or sum(walk.clock_s(m) > left.died_s for m in walk.passed) > 1
             for walk in self._workers
@@ -157,11 +159,11 @@ class TapedRun:
         return f"{part.name} {start}, and {end}{after}"
 
     def _start_s(self, moment: _Moment) -> float:
-        """Return when this comes in a run without pauses, whose rounds all take as long."""
+        """Return a moment's time in a run without pauses whose rounds all take equally long."""
         return max(1e-3, moment.completed * self.round_s + min(moment.since_s, 0.9 * self.round_s))
 
     def _start_at_s(self, clock_s: float) -> float:
-        """Return when a time of the run comes in such a run: by what the workers had done then."""
+        """Return the simulated time for a wall-clock time, by the workers' progress then."""
         passed = (
             (walk.clock_s(moment), moment.completed)
             for walk in self._workers
@@ -172,7 +174,8 @@ class TapedRun:
 
     def _away_s(self, died_s: float, back_s: float) -> float:
         """Return how long a process was away, where a stop of the whole run counts as a round."""
-        worked_s, until_s = 0.0, died_s
+        worked_s = 0.0
+        until_s = died_s
         for walk in sorted(self._workers, key=lambda walk: walk.part.began_s):
             ended_s = min(walk.died_s, back_s)
             worked_s += max(0.0, ended_s - max(walk.part.began_s, until_s))
@@ -180,7 +183,7 @@ class TapedRun:
         return max(1e-3, worked_s + min(back_s - died_s - worked_s, self.round_s))
 
     def _killed(self) -> Iterator[tuple[_Walk, float]]:
-        """Return the parts of processes that were killed, and when the next in their place began.
+        """Yield each killed part, and when the next part with its peer id began.
 
         That is infinity where none did.
         """
@@ -195,18 +198,21 @@ class TapedRun:
     def _kills(self) -> Iterator[TapedFault]:
         for walk, back_s in self._killed():
             part = walk.part
-            away_s, how = None, "for good"
+            away_s = None
+            how = "for good"
             if back_s < math.inf:
                 away_s = self._away_s(walk.died_s, back_s)
                 how = f"back after {max(0.0, back_s - walk.died_s):.1f} s"
-            when, start_s = "", self._start_at_s(walk.died_s)
+            when = ""
+            start_s = self._start_at_s(walk.died_s)
             if part.is_worker:
-                when, start_s = f" in round {walk.last.completed}", self._start_s(walk.last)
+                when = f" in round {walk.last.completed}"
+                start_s = self._start_s(walk.last)
             crash = CrashAt(worker=part.peer_id, start=start_s, return_after=away_s)
             yield TapedFault(f"{part.name} is killed{when}, {how}", "crashes", crash)
 
-    def _cuts(self) -> Iterator[TapedFault]:
-        """Links between two living workers on which transfers failed."""
+    def _link_failures(self) -> Iterator[TapedFault]:
+        """Yield the faults of links on which transfers between two live workers failed."""
         found: dict[tuple[int, int], list[_Moment]] = {}
         away = [(w.part.peer_id, w.died_s - self.round_s, back_s) for w, back_s in self._killed()]
         for walk in self._walks:
@@ -219,9 +225,9 @@ class TapedRun:
                     if not any(a <= walk.clock_s(moment) <= b for a, b in absent)
                 )
         for (first, second), moments in sorted(found.items()):
-            for spell in _spells(sorted(moments, key=self._start_s)):
-                begin_s, end_s = self._start_s(spell[0]), self._start_s(spell[-1])
-                rounds = f"{spell[0].completed} to {spell[-1].completed}"
+            for period in _failure_periods(sorted(moments, key=self._start_s)):
+                begin_s, end_s = self._start_s(period[0]), self._start_s(period[-1])
+                rounds = f"{period[0].completed} to {period[-1].completed}"
                 path = BrokenPath(
                     source=first,
                     destination=second,
@@ -233,13 +239,13 @@ class TapedRun:
                 yield TapedFault(told, "broken_paths", path)
 
 
-def _spells(moments: Sequence[_Moment]) -> Iterator[list[_Moment]]:
-    """Divide failures of a link where it has worked for a round."""
-    spell: list[_Moment] = []
+def _failure_periods(moments: Sequence[_Moment]) -> Iterator[list[_Moment]]:
+    """Split a link's failures into groups wherever it has worked for a round."""
+    period: list[_Moment] = []
     for moment in moments:
-        if spell and moment.completed > spell[-1].completed + 1:
-            yield spell
-            spell = []
-        spell.append(moment)
-    if spell:
-        yield spell
+        if period and moment.completed > period[-1].completed + 1:
+            yield period
+            period = []
+        period.append(moment)
+    if period:
+        yield period

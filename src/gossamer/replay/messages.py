@@ -20,24 +20,24 @@ class PartId(NamedTuple):
 
     Args:
         generation: how often the run had begun again from checkpoints.
-        life: of its process.
+        process_id: distinguishes successive processes with one peer id.
     """
 
     peer_id: int
     generation: int
-    life: str
+    process_id: str
 
 
 class MessageStore:
     """All messages and letters that are under way."""
 
     def __init__(self) -> None:
-        # By receiver and generation, as a run that begins again does rounds and tags once more.
+        # By receiver and generation, as a restarted run repeats rounds and tags.
         self._messages: dict[tuple[int, int], dict[tuple[int, Tag], Tensor]] = {}
         self._letters: dict[tuple[int, int, str, int, str], dict[int, Letter]] = {}
 
     def put(self, sender: PartId, message: Outgoing) -> None:
-        """Take a message on; its sender may write to the payload from now on."""
+        """Store a copy of a message; its sender may then overwrite the payload."""
         theirs = self._messages.setdefault((message.dst, sender.generation), {})
         theirs[sender.peer_id, message.tag] = message.payload.detach().clone()
 
@@ -62,15 +62,15 @@ class MessageStore:
             del mine[key]
 
     def post(self, sender: PartId, letter: Outgoing) -> None:
-        """Take a letter on."""
+        """Store a copy of a letter until its receiver opens it."""
         tag = letter.tag
-        key = (letter.dst, sender.peer_id, tag.kind, tag.part, sender.life)
+        key = (letter.dst, sender.peer_id, tag.kind, tag.part, sender.process_id)
         payload = letter.payload.detach().clone()
-        came = Letter(sender.peer_id, tag.step, letter.note or (), payload)
-        self._letters.setdefault(key, {})[tag.step] = came
+        stored = Letter(sender.peer_id, tag.step, letter.note or (), payload)
+        self._letters.setdefault(key, {})[tag.step] = stored
 
     def has_letter(self, key: tuple[int, int, str, int, str], step: int) -> bool:
-        """Return whether a letter has been sent: (receiver, sender, kind, part, life), step."""
+        """Return whether a letter was sent; `key`: (receiver, sender, kind, part, process id)."""
         return step in self._letters.get(key, {})
 
     def open(self, key: tuple[int, int, str, int, str], step: int) -> Letter:
@@ -82,18 +82,18 @@ class MessageStore:
         return letter
 
     def forget(self, dst: int) -> None:
-        """Drop what was sent to a place that has no further part."""
-        for peer_id in [peer_id for peer_id in self._messages if peer_id[0] == dst]:
-            del self._messages[peer_id]
+        """Drop what was sent to a peer that has no further part."""
+        for receiver in [receiver for receiver in self._messages if receiver[0] == dst]:
+            del self._messages[receiver]
         for key in [key for key in self._letters if key[0] == dst]:
             del self._letters[key]
 
 
 class _Sent:
-    """A transfer whose end the tape knows."""
+    """A replayed transfer; its outcome comes from the tape."""
 
     async def delivered(self) -> None:
-        """Return at once: it is asked for when it was there."""
+        """Return at once: this is awaited only when the tape shows the delivery."""
 
     def cancel(self) -> None:
         """Do nothing: the tape knows what has arrived."""

@@ -21,13 +21,13 @@ WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 
 
 class TapedEvent(NamedTuple):
-    """One answer that a method had.
+    """One answer of the context to a method.
 
     Args:
         passed_us: since the event before; -1: it was there at once.
-        outcome: a number, an error's name or a view; None: nothing but that it came.
+        outcome: a number, an error's name or a view; None: the event has no value.
         at: of a boundary: the rounds completed, and a checksum of the parameters; None where the
-            process ended there as it was told to.
+            process was asked to end there.
     """
 
     key: Key
@@ -42,7 +42,7 @@ class TapedEvent(NamedTuple):
 
     @property
     def error(self) -> str | None:
-        """Return the name of the error that it brought; None where it brought none."""
+        """Return the name of the error that the event raised, or None."""
         return self.outcome if isinstance(self.outcome, str) else None
 
 
@@ -52,7 +52,7 @@ class TapedPart:
 
     Args:
         process: what the tape says of the process.
-        about: what it says of this part, with the state that it went on from.
+        about: what it says of this part, with the state that it started from.
         end: how it ended; None where the process was killed.
         offset: of its events in the file.
     """
@@ -65,13 +65,13 @@ class TapedPart:
 
     @property
     def peer_id(self) -> int:
-        """Return its index among workers and syncers."""
+        """Return the process's index among workers and syncers."""
         peer_id: int = self.process["place"]
         return peer_id
 
     @property
     def is_worker(self) -> bool:
-        """Return whether it is no syncer."""
+        """Return whether the process is a worker, not a syncer."""
         return bool(self.process["role"] == "worker")
 
     @property
@@ -81,7 +81,7 @@ class TapedPart:
 
     @property
     def computes_in_thread(self) -> bool:
-        """Return whether its arithmetic was done beside the event loop, and is among its events.
+        """Return whether the part's arithmetic ran in a thread, and so is among its events.
 
         In earlier releases the methods with syncers did theirs at once, however large the model.
         """
@@ -98,14 +98,15 @@ class TapedPart:
 
     @property
     def began_s(self) -> float:
-        """Return when it began, by its machine's clock."""
+        """Return when the part began, by its host's clock."""
         began: float = self.process["time_s"] + self.about["at_us"] / 1e6
         return began
 
     def events(self) -> Generator[TapedEvent, None, None]:
-        """Read its events, one by one."""
+        """Yield the part's events."""
         keys: list[Key] = []
-        round_index, at = 0, None
+        round_index = 0
+        at = None
         with self.path.open("rb") as file:
             file.seek(self.offset)
             for text in file:
@@ -141,7 +142,7 @@ def _parsed(text: bytes, path: Path) -> Any:
 
 
 class Reader:
-    """The events of one part, of which the next ones can be looked at."""
+    """An iterator over the events of one part, with look-ahead."""
 
     def __init__(self, events: Generator[TapedEvent, None, None]) -> None:
         self._events = events
@@ -149,11 +150,11 @@ class Reader:
         self.close = events.close  # and the file, where not all of them were read
 
     def next(self) -> TapedEvent | None:
-        """Return the next event, which stays the next; None after the last."""
+        """Return the next event without consuming it; None after the last."""
         return self._at(0)
 
     def take(self) -> TapedEvent:
-        """Return the next event, and go on to the one after it."""
+        """Consume the next event, and return it."""
         event = self._at(0)
         assert event is not None
         self._ahead.popleft()
@@ -205,7 +206,8 @@ def read_tapes(run: Path) -> list[TapedPart]:
     Raises `ConfigError` where there are none.
     """
     paths = sorted(run.glob(f"*/{TAPE}")) or sorted(run.glob(TAPE))
-    parts, began_s = list[TapedPart](), list[float]()
+    parts: list[TapedPart] = []
+    began_s: list[float] = []
     for path in paths:
         own = parts_of(path)
         parts += own
@@ -221,7 +223,7 @@ def read_tapes(run: Path) -> list[TapedPart]:
 
 
 def unlike(parts: Sequence[TapedPart], here: dict[str, Any]) -> list[str]:
-    """Return in words where the machines of a run differ from this one, as far as bits may."""
+    """Describe the differences between the run's hosts and this one that may change bits."""
     found = {
         f"{name} is {here[name]} here, and was {there}"
         for part in parts

@@ -1,9 +1,8 @@
 """Reports and measurements at the round boundaries of all workers.
 
-Workers pass the boundary before round r at different instants. Cut r is that set of passings; it is
-complete when all who did the round before, or do round r, have passed it or are gone. Nothing waits
-for it: what a worker overwrites before the cut is complete is copied first, so looking never
-changes a run.
+Workers pass the boundary before round r at different instants. The boundary is complete when all
+workers of round r - 1 and round r have passed it or are gone. Nothing waits for that: what a worker
+overwrites earlier is copied first, so measuring never changes a run.
 
 Checkpoints begin at boundaries too; `sim.snapshots` has them.
 """
@@ -62,10 +61,11 @@ class Boundaries:
         self._records: dict[int, dict[str, list[float]]] = {}
         self._inner: dict[int, dict[int, Tensor]] = {}  # by round, worker: end of the inner phase
         self._snapshots = Snapshots(run, can_be_saved, self._content, self._restore, saved)
-        self.resume, self.disturb = self._snapshots.resume, self._snapshots.abandon
+        self.resume = self._snapshots.resume
+        self.disturb = self._snapshots.abandon
 
     def pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Take note of a worker at the boundary before round `state.rounds_completed`."""
+        """Record that a worker is at the boundary before round `state.rounds_completed`."""
         index = state.rounds_completed
         is_to_save = self._ending.reach(index)
         is_complete = not self._snapshots.is_going_on and self._note_passing(ctx, index)
@@ -76,10 +76,10 @@ class Boundaries:
             )
 
     def _note_passing(self, ctx: WorkerContext, index: int) -> bool:
-        """Return whether the cut is complete by this."""
+        """Record that a worker has passed a boundary; return whether that completes it."""
         run = self._run
         if ctx.worker not in self._expected(index):
-            return False  # it was given up or told to leave, and has not heard of it in time
+            return False  # it was evicted or drained, and has not learnt that in time
         if ctx.round_loss is not None:
             self._losses.setdefault(index - 1, []).append(ctx.round_loss)
         if index not in self._open:
@@ -89,7 +89,7 @@ class Boundaries:
         return self._complete_if_all_passed(self._open[index])
 
     async def keep(self, ctx: WorkerContext, state: MethodState) -> None:
-        """A syncer has merged; it changes its tensors only between this and the last `await`."""
+        """Keep a syncer's state after a merge; its tensors next change at its next merge."""
         scalars = state_scalars(state)  # it may count what it sends from now on
         kept = with_tensors(type(state), state_tensors(state), scalars)
         self._run.syncer_states[ctx.worker] = kept
@@ -99,21 +99,21 @@ class Boundaries:
 
     def members_changed(self) -> None:
         """Complete the boundaries that only waited for workers that no longer take part."""
-        for cut in list(self._open.values()):
-            if self._complete_if_all_passed(cut):
-                self._ending.complete(cut.round_index, written=False)
+        for boundary in list(self._open.values()):
+            if self._complete_if_all_passed(boundary):
+                self._ending.complete(boundary.round_index, written=False)
 
-    def _complete_if_all_passed(self, cut: Boundary) -> bool:
-        if self._expected(cut.round_index) - cut.passed_ns.keys():
+    def _complete_if_all_passed(self, boundary: Boundary) -> bool:
+        if self._expected(boundary.round_index) - boundary.passed_ns.keys():
             return False
-        if not cut.passed_ns or self._open.pop(cut.round_index, None) is None:
+        if not boundary.passed_ns or self._open.pop(boundary.round_index, None) is None:
             return False
-        if self._was_reported(cut):
+        if self._was_reported(boundary):
             return True
-        self._report(cut)
-        inner = self._inner.pop(cut.round_index - 1, {})
-        if cut.measured:
-            self._measure(cut, inner)
+        self._report(boundary)
+        inner = self._inner.pop(boundary.round_index - 1, {})
+        if boundary.measured:
+            self._measure(boundary, inner)
         return True
 
     def _expected(self, index: int) -> set[int]:
@@ -126,25 +126,25 @@ class Boundaries:
             if members.takes_part(worker, round_index)
         }
 
-    def _was_reported(self, cut: Boundary) -> bool:
-        """Return whether all have gone back to this boundary, and done nothing before it."""
-        has_trained = cut.round_index - 1 in self._losses
+    def _was_reported(self, boundary: Boundary) -> bool:
+        """Return whether the run has restarted from this boundary, which was reported before."""
+        has_trained = boundary.round_index - 1 in self._losses
         return not has_trained and any(
-            event["kind"] == "round" and event["round"] == cut.round_index
+            event["kind"] == "round" and event["round"] == boundary.round_index
             for event in self._run.history
         )
 
-    def _report(self, cut: Boundary) -> None:
-        index = cut.round_index
+    def _report(self, boundary: Boundary) -> None:
+        index = boundary.round_index
         if index == 0:
             return
         losses = self._losses.pop(index - 1, [])
         records = self._records.pop(index - 1, {})
         fields: dict[str, Any] = {
             "round": index,
-            "time_s": max(cut.passed_ns.values()) / 1e9,
+            "time_s": max(boundary.passed_ns.values()) / 1e9,
             "train_loss": sum(losses) / len(losses) if losses and losses[0] == losses[0] else None,
-            "workers": len(cut.passed_ns),
+            "workers": len(boundary.passed_ns),
             "utilization": self._run.utilization(),
             "samples_total": sum(stats.samples for stats in self._run.stats),
             "bytes_sent_total": self._run.ledger.total(),
@@ -152,28 +152,28 @@ class Boundaries:
         fields |= {name: sum(values) / len(values) for name, values in sorted(records.items())}
         self._run.emit("round", fields)
 
-    def _measure(self, cut: Boundary, inner: dict[int, Tensor]) -> None:
-        vectors = [self._vectors(cut, worker) for worker in sorted(cut.passed_ns)]
+    def _measure(self, boundary: Boundary, inner: dict[int, Tensor]) -> None:
+        vectors = [self._vectors(boundary, worker) for worker in sorted(boundary.passed_ns)]
         fields: dict[str, Any] = {
-            "round": cut.round_index,
-            "time_s": max(cut.passed_ns.values()) / 1e9,
+            "round": boundary.round_index,
+            "time_s": max(boundary.passed_ns.values()) / 1e9,
             **measure_replicas(self._run.engine, vectors, self._run.measure),
         }
         if len(inner) > 1:
             fields["consensus_l2_inner"] = l2_consensus([inner[w] for w in sorted(inner)])
         self._run.emit("measure", fields)
 
-    def _vectors(self, cut: Boundary, worker: int) -> Vectors:
+    def _vectors(self, boundary: Boundary, worker: int) -> Vectors:
         replica = self._run.replicas[worker]
         live = (replica.parameters, replica.buffers, replica.counters)
-        return cut.copies.get(worker, live)
+        return boundary.copies.get(worker, live)
 
     def before_write(self, worker: int) -> None:
         """Copy a replica that is about to change, where an open boundary is to be measured."""
-        for cut in self._open.values():
-            if cut.measured and worker in cut.passed_ns and worker not in cut.copies:
+        for boundary in self._open.values():
+            if boundary.measured and worker in boundary.passed_ns and worker not in boundary.copies:
                 replica = self._run.replicas[worker]
-                cut.copies[worker] = (
+                boundary.copies[worker] = (
                     replica.parameters.clone(),
                     replica.buffers.clone(),
                     replica.counters.clone(),
@@ -181,8 +181,8 @@ class Boundaries:
 
     def after_train(self, replica: Replica) -> None:
         """Keep the parameters at the end of the inner steps, where workers differ most."""
-        looks = self._run.measure.inner_consensus and not self._snapshots.is_going_on
-        if looks and self._run.engine.real:
+        is_measured = self._run.measure.inner_consensus and not self._snapshots.is_going_on
+        if is_measured and self._run.engine.real:
             round_index = self._run.stats[replica.worker].round_started
             round_ = self._inner.setdefault(round_index, {})
             round_[replica.worker] = replica.parameters.clone()
@@ -197,11 +197,11 @@ class Boundaries:
     def _content(self) -> Content:
         """Return the open boundaries, for a checkpoint."""
         tensors = {
-            f"{cut.round_index}.{worker}.{index}": vector
-            for cut in self._open.values()
-            if cut.measured
-            for worker in cut.passed_ns
-            for index, vector in enumerate(self._vectors(cut, worker))
+            f"{boundary.round_index}.{worker}.{index}": vector
+            for boundary in self._open.values()
+            if boundary.measured
+            for worker in boundary.passed_ns
+            for index, vector in enumerate(self._vectors(boundary, worker))
         }
         for round_index, round_ in self._inner.items():
             tensors |= {f"inner.{round_index}.{worker}": v for worker, v in round_.items()}
@@ -212,20 +212,20 @@ class Boundaries:
         return {"cuts": boundaries, "losses": losses, "records": records}, tensors
 
     def _restore(self, content: Content) -> None:
-        """Take over the open boundaries that `_content` returned."""
+        """Restore the open boundaries that `_content` returned."""
         plain, tensors = content
         self._losses = dict(plain["losses"])
         self._records = dict(plain["records"])
         for round_index, measured, passed in plain["cuts"]:
-            cut = self._open[round_index] = Boundary(round_index, measured, dict(passed))
-            for worker in cut.passed_ns if measured else ():
+            boundary = self._open[round_index] = Boundary(round_index, measured, dict(passed))
+            for worker in boundary.passed_ns if measured else ():
                 first, second, third = (
                     tensors[f"{round_index}.{worker}.{index}"].to(live.device)
-                    for index, live in enumerate(self._vectors(cut, worker))
+                    for index, live in enumerate(self._vectors(boundary, worker))
                 )
-                cut.copies[worker] = (first, second, third)
+                boundary.copies[worker] = (first, second, third)
         for name in [name for name in tensors if name.startswith("inner.")]:
-            _, index, peer_id = name.split(".")
-            self._inner.setdefault(int(index), {})[int(peer_id)] = tensors[name].to(
-                self._run.replicas[int(peer_id)].parameters.device
+            _, index, worker_index = name.split(".")
+            self._inner.setdefault(int(index), {})[int(worker_index)] = tensors[name].to(
+                self._run.replicas[int(worker_index)].parameters.device
             )

@@ -6,19 +6,22 @@ still on the network then or later are saved as well, because they take their sh
 from what comes after. Nobody waits for these payloads (a message of a round that its receiver has
 completed is refused), so their bytes need not be kept.
 
-Beside syncers workers have rounds of their own. There a checkpoint begins with one worker, and the
-others follow at their next boundaries. It has the letters that were under way then, and those that
-a process has sent between this beginning and its own instant; see `sim.letters`.
+In a run with syncers, each worker has its own rounds. There a checkpoint begins with one worker,
+and the others follow at their next boundaries. It has the letters that were under way then, and
+those that a process has sent between this beginning and its own instant; see `sim.network.letters`
+(the snapshot algorithm of Lai and Yang, 1987).
 
-A resumed run begins when the first was saved. Each process goes on at its own instant, and until
-then its letters are sent for it. What observers know (`sim.cuts`) is as it was when the last was
-saved; they look away until then, because all that they would see is known.
+A resumed run begins when the first was saved. Each process continues at its own instant, and until
+then its letters are sent for it. The measurements (`sim.boundaries`) are restored as they were when
+the last was saved, and pause until then, because all earlier ones are in the checkpoint. A resumed
+run equals the uninterrupted one bit for bit, trace included.
 
-A checkpoint is dropped where a process ends, returns or is given up meanwhile; the next one counts.
+A checkpoint is dropped where a process ends, returns or is evicted meanwhile; the next one counts.
 
 Layout of a checkpoint folder `round-000012`: `worker-003.safetensors` for each worker, such files
-of syncers, letters and observers, and `state.json` with everything else. It is written beside its
-final name and renamed when complete.
+of syncers, letters and measurements, and `state.json` with everything else. It is written under a
+temporary name and renamed when complete. `state.json` has a checksum of each file and of itself
+(`utils.checkpoint_folders`).
 """
 
 from __future__ import annotations
@@ -87,9 +90,9 @@ class CheckpointWriter:
     """Collects one checkpoint while processes come to the points where they can be saved.
 
     Args:
-        round_index: of the worker with which it began.
+        round_index: round of the worker with which the checkpoint began.
         begun: the state of the run at that time.
-        here: places with a process: each is saved as it goes on.
+        here: peer ids with a live process; each is saved when it reaches such a point.
     """
 
     round_index: int
@@ -97,7 +100,7 @@ class CheckpointWriter:
     begun_ns: int
     begun: dict[str, Any]
     here: set[int]
-    places: dict[int, dict[str, Any]] = field(default_factory=dict)
+    processes: dict[int, dict[str, Any]] = field(default_factory=dict)
     ledger: list[LedgerEntry] = field(default_factory=list)
 
     @classmethod
@@ -108,9 +111,9 @@ class CheckpointWriter:
             raise ConfigError("a checkpoint is wanted, and there is no folder for it")
         check_versions(complete(root).values(), VERSIONS)  # this one replaces or removes them
         folder = folder_of(root, round_index)
-        aside = folder.with_name(f".{folder.name}.partial")
-        remove(aside)
-        aside.mkdir(parents=True)
+        temporary = folder.with_name(f".{folder.name}.partial")
+        remove(temporary)
+        temporary.mkdir(parents=True)
         run.post.start_log(round_index)
         flying = [
             {"flow": flow_to_json(flow), "snapshot": flow.snapshot()}
@@ -135,26 +138,27 @@ class CheckpointWriter:
         return writer
 
     @property
-    def _aside(self) -> Path:
+    def _temporary(self) -> Path:
         return self.folder.with_name(f".{self.folder.name}.partial")
 
     def abandon(self, run: RunState) -> None:
         """Drop this checkpoint, as a process has ended or returned."""
         run.post.take_log(self.round_index)
         run.letters.end_snapshot()
-        shutil.rmtree(self._aside, ignore_errors=True)  # gone already where the disk is full
+        shutil.rmtree(self._temporary, ignore_errors=True)  # gone already where the disk is full
 
     def _write(self, name: str, tensors: dict[str, Tensor]) -> None:
-        path = self._aside / f"{name}.safetensors"
+        path = self._temporary / f"{name}.safetensors"
         whole = {name: host_copy(tensor.contiguous()) for name, tensor in tensors.items()}
         try:
             save_file(whole, path)
         except SafetensorError as error:  # a full disk, as the library says it
-            shutil.rmtree(self._aside, ignore_errors=True)
+            shutil.rmtree(self._temporary, ignore_errors=True)
             raise OSError(f"cannot write {path}: {error}") from None
 
     def _save(self, run: RunState, peer_id: int, state: MethodState | None) -> None:
-        replica, is_syncer = run.replicas[peer_id], peer_id in run.syncers
+        replica = run.replicas[peer_id]
+        is_syncer = peer_id in run.syncers
         named = {} if state is None else state_tensors(state)
         letters, payloads = run.letters.boxes[peer_id].content()
         tensors = {f"letters.{name}": payload for name, payload in payloads.items()}
@@ -166,7 +170,7 @@ class CheckpointWriter:
             tensors |= tensors_by_name(replica, named) | moments_of(replica)
         self._write(_name_of(peer_id, is_syncer=is_syncer), tensors)
         absence = (run.syncer_absences if is_syncer else run.absences).get(peer_id)
-        self.places[peer_id] = {
+        self.processes[peer_id] = {
             "syncer": is_syncer,
             "time_ns": run.loop.time_ns(),
             "state": None if state is None else state_scalars(state),
@@ -187,11 +191,11 @@ class CheckpointWriter:
     @property
     def is_complete(self) -> bool:
         """Return whether all processes are saved."""
-        return self.here <= self.places.keys()
+        return self.here <= self.processes.keys()
 
     def commit(self, run: RunState, observed: Content) -> None:
         """Write the rest, as all processes are saved, and give the folder its name."""
-        # Those who were saved have given their own entries; the others have sent nothing since.
+        # Saved processes have added their own entries; the others have sent nothing since.
         rest = [
             entry
             for entry in run.ledger.entries()
@@ -207,15 +211,15 @@ class CheckpointWriter:
             "round": self.round_index,
             "time_ns": self.begun_ns,
             "begun": self.begun,
-            "places": {str(peer_id): saved for peer_id, saved in sorted(self.places.items())},
+            "places": {str(peer_id): saved for peer_id, saved in sorted(self.processes.items())},
             "letters": letters,
             "later": run.post.take_log(self.round_index),
             "history": run.history,
             "observed": observed[0],
             "ledger": [list(entry) for entry in self.ledger + rest],
         }
-        seal(self._aside, document)
-        appear(self._aside, self.folder)
+        seal(self._temporary, document)
+        appear(self._temporary, self.folder)
         _rotate(self.folder)
         run.emit("checkpoint", {"round": self.round_index, "path": str(self.folder)})
 
@@ -233,7 +237,7 @@ def _rotate(newest: Path) -> None:
 
 @dataclass(frozen=True)
 class SavedPlace:
-    """A worker or syncer as it was at its own instant, or when it went away.
+    """A worker or syncer as it was at its own instant, or when its process ended.
 
     Args:
         tensors: by name, see `CheckpointWriter`.
@@ -254,7 +258,7 @@ class SavedPlace:
     progress: dict[str, Any]
 
     def state(self, kind: type[MethodState]) -> MethodState:
-        """Return the method's state, which is there."""
+        """Return the method's state; `scalars` must not be None."""
         assert self.scalars is not None
         return with_tensors(kind, below("state.", self.tensors), self.scalars)
 
@@ -267,7 +271,7 @@ class Saved:
     time_ns: int
     members: dict[str, Any]  # see `gossamer.membership.persistence`
     next_look: tuple[int, bool] | None  # see `RunState`
-    places: dict[int, SavedPlace]
+    processes: dict[int, SavedPlace]
     finished: list[int]
     num_joins: int
     history: list[dict[str, Any]]
@@ -280,12 +284,12 @@ class Saved:
 
     @property
     def going_on(self) -> set[int]:
-        """Return the places whose processes go on."""
-        places = self.places.items()
-        return {p for p, mine in places if mine.scalars is not None and mine.absence is None}
+        """Return the peer ids whose processes continue in a resumed run."""
+        saved = self.processes.items()
+        return {p for p, one in saved if one.scalars is not None and one.absence is None}
 
     def restore_network(self, run: RunState) -> None:
-        """Put the old transfers back: they take their share of the links until they end."""
+        """Restore the old transfers, which take their share of the links until they end."""
         flows = [(flow_from_json(entry["flow"]), entry["snapshot"]) for entry in self.flying]
         run.network.restore([*flows, *run.letters.restore(*self.letters, run.loop.call_at_ns)])
         by_key = {_key(flow): flow for flow, _ in flows}
@@ -327,7 +331,7 @@ def load_checkpoint(path: Path, header: str) -> Saved:
         **document["begun"],
         round_index=document["round"],
         time_ns=document["time_ns"],
-        places={int(p): _load_place(folder, document, p) for p in document["places"]},
+        processes={int(p): _load_process(folder, document, p) for p in document["places"]},
         history=document["history"],
         ledger=[LedgerEntry(*entry) for entry in document["ledger"]],
         later=document["later"],
@@ -368,7 +372,7 @@ def _read(path: Path) -> dict[str, Tensor]:
     return dict(StoredTensors(path))
 
 
-def _load_place(folder: Path, document: dict[str, Any], peer_id: str) -> SavedPlace:
+def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> SavedPlace:
     saved = document["places"][peer_id]
     name = _name_of(int(peer_id), is_syncer=saved["syncer"])
     tensors: Mapping[str, Tensor] = StoredTensors(folder / f"{name}.safetensors")  # read when used

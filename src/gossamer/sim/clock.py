@@ -37,7 +37,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     """An event loop with a virtual clock in integer nanoseconds.
 
     Args:
-        start_ns: what the clock shows at first (a resumed run starts where it was saved).
+        start_ns: the initial time (a resumed run starts where it was saved).
     """
 
     def __init__(self, start_ns: int = 0) -> None:
@@ -121,7 +121,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def call_weakly_at_ns(
         self, when_ns: int, callback: Callable[..., object], *args: Any
     ) -> asyncio.TimerHandle:
-        """Call as `call_at_ns` does, but do not keep the run going for such timers alone."""
+        """Schedule like `call_at_ns`, but such timers alone do not keep the loop running."""
         handle = self.schedule(when_ns, callback, args, None)
         if handle._when >= 0:
             self._weak.add(handle)
@@ -153,7 +153,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return handle
 
     def timer_cancelled(self) -> None:
-        """Throw cancelled timers out of the heap as soon as they are the majority there."""
+        """Count a cancelled timer; rebuild the heap once cancelled ones are the majority."""
         self._num_cancelled += 1
         timers = self._timers
         if self._num_cancelled > _COMPACT_ABOVE and 2 * self._num_cancelled > len(timers):
@@ -348,7 +348,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             raise lost[0]
 
     def _deadlock(self) -> Deadlock:
-        """The error, after all tasks were cancelled and have ended."""
+        """Cancel all tasks, and return a `Deadlock` that lists where they waited."""
         waiting = list(self._tasks)
         lines = [f"  {_where(task)}" for task in waiting[:_LISTED_TASKS_MAX]]
         if len(waiting) > _LISTED_TASKS_MAX:
@@ -362,7 +362,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return error
 
     def _cancel_tasks(self) -> list[BaseException]:
-        """Cancel all tasks and let them end; the errors that this brought up."""
+        """Cancel all tasks, let them end, and return the errors that this raised."""
         known = self._interrupt
         for _ in range(3):  # a task may start others, or swallow the first cancellation
             if not self._tasks:
@@ -445,15 +445,16 @@ async def _close(generator: AsyncGenerator[Any, Any]) -> None:
 def _where(task: asyncio.Task[Any]) -> str:
     """The task's name, the coroutines that it is inside of, and the line where it waits."""
     names: list[str] = []
-    peer_id, inner = "", cast("Any", task.get_coro())
+    location = ""
+    inner = cast("Any", task.get_coro())
     while inner is not None:
         frame = getattr(inner, "cr_frame", None) or getattr(inner, "gi_frame", None)
         if frame is None:
             break
         names.append(getattr(inner, "__qualname__", "?").removesuffix(".<locals>"))
-        peer_id = f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        location = f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
         inner = getattr(inner, "cr_await", None) or getattr(inner, "gi_yieldfrom", None)
-    return f"{task.get_name()}: {' > '.join(names) or 'ended'} ({peer_id})"
+    return f"{task.get_name()}: {' > '.join(names) or 'ended'} ({location})"
 
 
 async def sleep_until_ns(when_ns: int) -> None:

@@ -100,7 +100,7 @@ class ComputeModel:
         self.timing = timing
         self._faults = faults
         self._seed = seed
-        later = faults.num_workers - num_workers  # places of syncers, and of workers that join
+        later = faults.num_workers - num_workers  # syncers, and workers that join
         self._speeds = (timing.speeds or (1.0,) * num_workers) + (1.0,) * later
         self._step_ns = [max(1, to_ns(timing.step_time / speed)) for speed in self._speeds]
         self._stall_ns = to_ns(timing.stall_time)
@@ -123,7 +123,8 @@ class ComputeModel:
                 step += 1
                 continue
             num_clean, clean_ns = self._clean_run(worker, step, end, now_ns, change_ns)
-            now_ns, step = now_ns + clean_ns, step + num_clean
+            now_ns += clean_ns
+            step += num_clean
             if step < end:  # this one runs into the disturbance
                 now_ns = self._advance(worker, now_ns, self.step_ns(worker, step))
                 step += 1
@@ -139,15 +140,15 @@ class ComputeModel:
         base_ns = self._step_ns[worker]
         if not self._is_random:
             return base_ns
-        block, peer_id = divmod(step, _STEPS_PER_BLOCK)
+        block, offset = divmod(step, _STEPS_PER_BLOCK)
         if self.timing.jitter > 0:
             normal = _STANDARD_NORMAL.inv_cdf(
-                _uniforms(self._seed, "jitter", worker, block)[peer_id]
+                _uniforms(self._seed, "jitter", worker, block)[offset]
             )
             factor = math.exp(self._log_mean + self._log_deviation * normal)
             base_ns = max(1, round(base_ns * factor))
         if self.timing.stall_probability > 0:
-            draw = _uniforms(self._seed, "stall", worker, block)[peer_id]
+            draw = _uniforms(self._seed, "stall", worker, block)[offset]
             if draw < self.timing.stall_probability:
                 base_ns += self._stall_ns
         return base_ns
@@ -161,7 +162,8 @@ class ComputeModel:
     ) -> tuple[int, int]:
         """Return the number of steps done by `change_ns` at full speed, and their time."""
         if not self._is_random:
-            step_ns, num_steps = self._step_ns[worker], end - step
+            step_ns = self._step_ns[worker]
+            num_steps = end - step
             if change_ns is not None:
                 num_steps = min(num_steps, (change_ns - now_ns) // step_ns)
             return num_steps, num_steps * step_ns
@@ -170,12 +172,14 @@ class ComputeModel:
             step_ns = self.step_ns(worker, index)
             if change_ns is not None and now_ns + total_ns + step_ns > change_ns:
                 break
-            total_ns, num_steps = total_ns + step_ns, num_steps + 1
+            total_ns += step_ns
+            num_steps += 1
         return num_steps, total_ns
 
     def _advance(self, worker: int, now_ns: int, work_ns: int) -> int:
         """Return when work begun at `now_ns` is done, through hangs and slow phases."""
-        faults, left = self._faults, Fraction(work_ns)
+        faults = self._faults
+        left = Fraction(work_ns)
         while left > 0:
             now_ns = faults.stopped_until(worker, now_ns)
             factor = Fraction(faults.slow_factor(worker, now_ns))

@@ -1,14 +1,14 @@
 """The coordinator of a simulated run, and the messages to and from it.
 
-It decides as the one between machines does, since both are the same `members.Membership`. Messages
+It decides as the cluster's does, since both host `membership.state_machine.Membership`. Messages
 take the latency of the network and none of its bandwidth. A process that is frozen or cut off sends
-and hears nothing meanwhile; after the keepalive its connection is lost, and it is dialled.
+and receives nothing meanwhile; after the keepalive its connection is lost, and it is pinged.
 
-It may crash. All processes continue without it, and their messages arrive after its return. It
-continues from its store or, where that is lost, from the newest view that a process has.
+The coordinator may crash. All processes continue without it, and their messages arrive after its
+return. It continues from its store or, where that is lost, from the newest view that a process has.
 
-Processes report at their boundaries. Between these the coordinator checks whether they live only
-when a lease would run out: a simulated run has no heartbeats.
+Processes report at their boundaries. Between these the coordinator checks whether they are alive
+only when a lease would run out: a simulated run has no heartbeats.
 """
 
 from __future__ import annotations
@@ -33,29 +33,29 @@ from gossamer.sim.run_state import RunState
 
 R = TypeVar("R")
 
-_RETRY_NS = to_ns(1.0)  # after a refusal that may pass
+_RETRY_NS = to_ns(1.0)  # after a temporary refusal
 
 
 class Connected(Protocol):
-    """A worker's process, as the coordinator has a connection to it."""
+    """The coordinator's interface to a worker's process."""
 
     peer_id: int
     incarnation: int
 
     def watch(self) -> WatchRequest:
-        """Return the request to follow the run from now on."""
+        """Return a request to watch the run's views from now on."""
 
     def report(self) -> Report:
-        """Return a report of this moment."""
+        """Return a report of the process's present progress."""
 
     def known_view(self) -> View:
-        """Return the newest view of the run that it has."""
+        """Return the newest view of the run that the process has."""
 
     def apply(self, view: View) -> None:
-        """Take over a newer view of the run."""
+        """Apply a newer view of the run."""
 
     def on_evicted(self, error: OutOfSync, incarnation: int) -> None:
-        """Learn that the others have given this incarnation up."""
+        """Handle the eviction of this incarnation."""
 
 
 class SimCoordinator:
@@ -71,68 +71,73 @@ class SimCoordinator:
         self.view = view_of(membership)  # the newest that was sent
         self._latency_ns = max(1, to_ns(run.settings.network.latency))
         self._keepalive_ns = to_ns(membership.plan.keepalive_s)
-        self._here: dict[int, Connected] = {}  # processes that have a connection or try to
+        self._connected: dict[int, Connected] = {}  # processes that have a connection or try to
         self._sending = False
         self._views_under_way = 0
         self._timer: asyncio.Handle | None = None
         if run.next_look is not None:
-            self._look_at(run.next_look[0], is_needed=run.next_look[1])
+            self._schedule_lease_check(run.next_look[0], is_needed=run.next_look[1])
         self._store: dict[str, Any] | None = None  # of a coordinator that is away
         self._loses_store = False
         self._finished: list[Connected] = []
         self._results: dict[int, Callable[[float], object]] = {}  # see `finish`
-        self._to_dismiss: set[int] = set()  # workers for which somebody will ask again
-        self._mind_itself(self._loop.time_ns() - 1)
+        self._to_drain: set[int] = set()  # workers whose drain will be retried
+        self._schedule_next_crash(self._loop.time_ns() - 1)
         for leave in run.settings.faults.leaves:
             if to_ns(leave.start) >= self._loop.time_ns():
-                self._loop.call_weakly_at_ns(to_ns(leave.start), self._dismiss, leave.worker)
+                self._loop.call_weakly_at_ns(to_ns(leave.start), self._drain, leave.worker)
 
     @property
     def is_settled(self) -> bool:
-        """Return whether all processes take part and are heard, and no message is pending."""
+        """Return whether all processes take part and are reachable, and no message is pending."""
         seats = [seat for seat in self._run.membership.seats if seat.alive]
         is_busy = self._is_away or self._sending or self._views_under_way
-        is_busy = is_busy or bool(self._untold() or self._to_dismiss)
-        is_busy = is_busy or any(self._is_quiet(peer_id) for peer_id in self._here)
+        is_busy = is_busy or bool(self._finished_unconfirmed() or self._to_drain)
+        is_busy = is_busy or any(self._is_quiet(peer_id) for peer_id in self._connected)
         return not is_busy and all(seat.attached and seat.phase == "running" for seat in seats)
 
-    # ------------------------------------------------------------------------------ its own life
+    # ---------------------------------------------------------------------------------- restarts
 
     @property
     def _is_away(self) -> bool:
         return self._store is not None
 
-    def _mind_itself(self, after_ns: int) -> None:
+    def _schedule_next_crash(self, after_ns: int) -> None:
         """Set a timer for the coordinator's next crash."""
         window = self._plan.coordinator.next_start(after_ns)
         if window is not None:
-            self._loop.call_weakly_at_ns(window.start_ns, self._die)
+            self._loop.call_weakly_at_ns(window.start_ns, self._crash)
 
     def _event_s(self) -> float:
         """Return the time of an event, and note that reachable workers have reported until then."""
         now_s, deadline_s = self._loop.time(), self._run.membership.plan.deadline_s
         recent_ns = to_ns(now_s - deadline_s / 4)
-        if any(self._plan.in_reach_at(peer_id, recent_ns) == recent_ns for peer_id in self._here):
+        if any(
+            self._plan.in_reach_at(peer_id, recent_ns) == recent_ns for peer_id in self._connected
+        ):
             self._run.membership.heard_until(recent_ns / 1e9)
         return now_s
 
-    def _die(self) -> None:
-        """Crash. The store holds all that was decided."""
+    def _crash(self) -> None:
+        """Crash the coordinator. Its store holds all that was decided."""
         now_ns = self._loop.time_ns()
-        self._mind_itself(now_ns)
+        self._schedule_next_crash(now_ns)
         self._loses_store |= self._plan.loses_store_at(now_ns)
         if self._is_away:  # a restart within another
             return
-        self._untold()
+        self._finished_unconfirmed()
         self._store = stored.dump(self._run.membership)
         self._boundaries.disturb()
-        self._loop.call_at_ns(self._plan.coordinator.covered_until(now_ns), self._return)
+        self._loop.call_at_ns(self._plan.coordinator.covered_until(now_ns), self._restart)
 
-    def _return(self) -> None:
-        """Go on from the store, or from the workers' views; processes attach when they notice."""
+    def _restart(self) -> None:
+        """Restart from the store or the workers' views; processes attach when they notice."""
         assert self._store is not None
         now_s, plan = self._loop.time(), self._run.membership.plan
-        views = [process.known_view() for process in (*self._here.values(), *self._untold())]
+        views = [
+            process.known_view()
+            for process in (*self._connected.values(), *self._finished_unconfirmed())
+        ]
         if not views and self._run.syncers:  # they have it, too
             views = [self.view]
         if not self._loses_store:
@@ -150,20 +155,20 @@ class SimCoordinator:
                 seat.attached = True
                 seat.settling = False
                 seat.suspicion = None
-        for process in list(self._here.values()):
+        for process in list(self._connected.values()):
             self._to_coordinator(process.peer_id, self._attach, process)
         self.commit()
 
-    def _untold(self) -> list[Connected]:
-        """Return the processes that have finished, and wait until the coordinator knows."""
+    def _finished_unconfirmed(self) -> list[Connected]:
+        """Return the finished processes that the membership does not yet know as finished."""
         seats = self._run.membership.seats
-        told = {seat.worker for seat in seats if seat.phase == "finished"}
-        self._finished = [p for p in self._finished if p.peer_id in self._run.finished - told]
+        confirmed = {seat.worker for seat in seats if seat.phase == "finished"}
+        self._finished = [p for p in self._finished if p.peer_id in self._run.finished - confirmed]
         return self._finished
 
-    def _dismiss(self, worker: int) -> None:
-        """Let a worker leave in order; asks again where the coordinator cannot answer yet."""
-        self._to_dismiss.discard(worker)
+    def _drain(self, worker: int) -> None:
+        """Drain a worker; retry later if the coordinator cannot answer yet."""
+        self._to_drain.discard(worker)
         try:
             if not self._is_away:
                 drain(self._run.membership, worker)
@@ -172,26 +177,29 @@ class SimCoordinator:
         except EventRefused as refused:
             if refused.permanent:  # it is not there
                 return
-        self._to_dismiss.add(worker)
-        self._loop.call_weakly_at_ns(self._loop.time_ns() + _RETRY_NS, self._dismiss, worker)
+        self._to_drain.add(worker)
+        self._loop.call_weakly_at_ns(self._loop.time_ns() + _RETRY_NS, self._drain, worker)
 
     # ------------------------------------------------------------------------------- processes
 
     def opened(self, process: Connected) -> None:
         """Note that a process is connected, now and whenever it can be reached."""
-        peer_id, now_ns = process.peer_id, self._loop.time_ns()
-        self._here[peer_id] = process
+        peer_id = process.peer_id
+        now_ns = self._loop.time_ns()
+        self._connected[peer_id] = process
         since_ns = now_ns - self._keepalive_ns
         while (since_ns := self._plan.next_quiet(peer_id, since_ns) or now_ns) < now_ns:
             # It was quiet already when the run was saved.
-            self._loop.call_weakly_at_ns(since_ns + self._keepalive_ns, self._lose_touch, process)
-        self._mind(process)
-        self._mind_training(process)
+            self._loop.call_weakly_at_ns(
+                since_ns + self._keepalive_ns, self._drop_connection, process
+            )
+        self._schedule_next_outage(process)
+        self._schedule_next_hang(process)
 
     def closed(self, process: Connected) -> None:
         """Note that a process has ended, and with it its connection."""
-        if self._here.get(process.peer_id) is process:
-            del self._here[process.peer_id]
+        if self._connected.get(process.peer_id) is process:
+            del self._connected[process.peer_id]
             if process.peer_id in self._run.finished:
                 self._finished.append(process)
             self._to_coordinator(
@@ -199,9 +207,9 @@ class SimCoordinator:
             )
 
     def forget(self, process: Connected) -> None:
-        """Send nothing more to a process that has lost its place, until it has one again."""
-        if self._here.get(process.peer_id) is process:
-            del self._here[process.peer_id]
+        """Send nothing more to a process that is no member any more, until it has rejoined."""
+        if self._connected.get(process.peer_id) is process:
+            del self._connected[process.peer_id]
 
     def _detach(self, peer_id: int, incarnation: int) -> None:
         if not self._is_away:
@@ -213,37 +221,37 @@ class SimCoordinator:
         now_ns = self._loop.time_ns()
         return self._plan.in_reach_at(peer_id, now_ns) > now_ns
 
-    def _mind(self, process: Connected) -> None:
+    def _schedule_next_outage(self, process: Connected) -> None:
         """Set a timer for the next time that the process freezes or is cut off."""
         start_ns = self._plan.next_quiet(process.peer_id, self._loop.time_ns())
         if start_ns is not None:
             self._loop.call_weakly_at_ns(start_ns, self._goes_quiet, process)
 
     def _goes_quiet(self, process: Connected) -> None:
-        """Take the last report of a process that is frozen or cut off from now on."""
-        if self._here.get(process.peer_id) is not process:
+        """Record the last report of a process that is frozen or cut off from now on."""
+        if self._connected.get(process.peer_id) is not process:
             return
-        self._hear(process)
+        self._collect_report(process)
         self._boundaries.disturb()
         now_ns = self._loop.time_ns()
-        self._loop.call_weakly_at_ns(now_ns + self._keepalive_ns, self._lose_touch, process)
-        self._mind(process)
+        self._loop.call_weakly_at_ns(now_ns + self._keepalive_ns, self._drop_connection, process)
+        self._schedule_next_outage(process)
 
-    def _mind_training(self, process: Connected) -> None:
+    def _schedule_next_hang(self, process: Connected) -> None:
         """Set a timer for the next time that the process's training hangs."""
         window = self._plan.stuck[process.peer_id].next_start(self._loop.time_ns())
         if window is not None:
             self._loop.call_weakly_at_ns(window.start_ns, self._gets_stuck, process)
 
     def _gets_stuck(self, process: Connected) -> None:
-        """Take the last report of progress before training hangs."""
-        if self._here.get(process.peer_id) is process:
-            self._hear(process)
-            self._mind_training(process)
+        """Record a process's last progress report before its training hangs."""
+        if self._connected.get(process.peer_id) is process:
+            self._collect_report(process)
+            self._schedule_next_hang(process)
 
-    def _lose_touch(self, process: Connected) -> None:
+    def _drop_connection(self, process: Connected) -> None:
         """Drop a connection that was silent for the keepalive, until the process is back."""
-        if self._here.get(process.peer_id) is process and self._is_quiet(process.peer_id):
+        if self._connected.get(process.peer_id) is process and self._is_quiet(process.peer_id):
             self._detach(process.peer_id, process.incarnation)
             back_ns = self._plan.in_reach_at(process.peer_id, self._loop.time_ns())
             self._loop.call_at_ns(
@@ -251,39 +259,39 @@ class SimCoordinator:
             )
 
     def _attach(self, process: Connected) -> None:
-        if self._here.get(process.peer_id) is not process:
+        if self._connected.get(process.peer_id) is not process:
             return
         try:
             self._run.membership.attach(process.watch(), self._event_s())
         except EventRefused as refused:
-            self._after(
+            self._to_process(
                 process.peer_id, process.on_evicted, OutOfSync(str(refused)), process.incarnation
             )
         self.commit()
 
     # -------------------------------------------------------------------------------- messages
 
-    def _after(self, peer_id: int, action: Callable[..., object], *args: Any) -> None:
-        """Call `action` when a message to a place has arrived."""
+    def _to_process(self, peer_id: int, action: Callable[..., object], *args: Any) -> None:
+        """Call `action` when a message to a process has arrived."""
         at_ns = self._plan.in_reach_at(peer_id, self._loop.time_ns() + self._latency_ns)
         self._loop.call_at_ns(at_ns, action, *args)
 
     def _to_coordinator(self, peer_id: int, action: Callable[..., object], *args: Any) -> None:
-        """Call `action` when a message from a place has arrived, and the coordinator is there."""
+        """Call `action` when a process's message has reached a running coordinator."""
         at_ns = self._plan.in_reach_at(peer_id, self._loop.time_ns() + self._latency_ns)
         while (back_ns := self._plan.coordinator.covered_until(at_ns)) > at_ns:
             at_ns = self._plan.in_reach_at(peer_id, back_ns + self._latency_ns)
         self._loop.call_at_ns(at_ns, action, *args)
 
     def send_event(self, process: Connected, event: Callable[[float], object]) -> None:
-        """Send the coordinator an event, which takes the time when it arrives."""
+        """Send the coordinator an event, which is called with its time of arrival."""
         incarnation = process.incarnation
 
         def arrive() -> None:
             try:
                 event(self._event_s())
             except EventRefused as refused:
-                self._after(
+                self._to_process(
                     process.peer_id, process.on_evicted, OutOfSync(str(refused)), incarnation
                 )
             self.commit()
@@ -291,7 +299,7 @@ class SimCoordinator:
         self._to_coordinator(process.peer_id, arrive)
 
     def finish(self, process: Connected, event: Callable[[float], object]) -> None:
-        """Tell the coordinator that a worker has finished; its result counts unless refused."""
+        """Report that a worker has finished; its result counts unless it is refused."""
         self._run.finished.add(process.peer_id)
         self._run.finishing.add(process.peer_id)
         self.send_event(process, lambda now_s: self._results.update({process.peer_id: event}))
@@ -312,7 +320,7 @@ class SimCoordinator:
             return
 
     async def ask(self, peer_id: int, event: Callable[[float], R]) -> R:
-        """Send the coordinator an event, again where it is refused for now; its result."""
+        """Send an event, retrying after temporary refusals, and return its result."""
         while True:
             answer: asyncio.Future[tuple[R] | None] = self._loop.create_future()
             self._to_coordinator(peer_id, self._answer, peer_id, event, answer)
@@ -330,14 +338,14 @@ class SimCoordinator:
             result: tuple[R] | None = (event(self._event_s()),)
         except EventRefused as refused:
             if refused.permanent:
-                self._after(peer_id, _fail, answer, OutOfSync(str(refused)))
+                self._to_process(peer_id, _fail, answer, OutOfSync(str(refused)))
                 return
             result = None
         self.commit()
-        self._after(peer_id, _resolve, answer, result)
+        self._to_process(peer_id, _resolve, answer, result)
 
     def commit(self) -> None:
-        """Send the processes what has changed, and dial those that the membership suspects."""
+        """Send the processes what has changed, and ping those that the membership suspects."""
         self._judge_results()
         membership = self._run.membership
         for kind, fields in membership.take_events():
@@ -346,13 +354,13 @@ class SimCoordinator:
             self._sending = True
             self._loop.call_at_end_of_instant(self._send_view)
         for ping in membership.take_pings():
-            self._dial(ping)
+            self._ping(ping)
         self._arm()
         if membership.phase == "ended":
             self._ending.end_if_all_done()
 
     def _publish(self, kind: str, fields: dict[str, Any]) -> None:
-        """Tell the run's listeners and its open boundaries what the membership has decided."""
+        """Pass a membership event to the run's listeners and open boundaries."""
         now_s = self._loop.time()
         if kind in ("lost", "joined"):
             self._run.notify_syncers()
@@ -375,13 +383,13 @@ class SimCoordinator:
         """Send the newest view to all connected processes."""
         self._sending = False
         self.view = view_of(self._run.membership)
-        for process in list(self._here.values()):
+        for process in list(self._connected.values()):
             self._views_under_way += 1
-            self._after(process.peer_id, self._deliver, process, self.view)
+            self._to_process(process.peer_id, self._deliver, process, self.view)
 
     def _deliver(self, process: Connected, view: View) -> None:
         self._views_under_way -= 1
-        if self._here.get(process.peer_id) is not process:
+        if self._connected.get(process.peer_id) is not process:
             return
         peer_id, seats = process.peer_id, self._run.membership.seats
         seat = seats[peer_id] if peer_id < len(seats) else None  # it may have lost its store
@@ -391,9 +399,10 @@ class SimCoordinator:
         else:
             process.apply(view)
 
-    def _dial(self, ping: Ping) -> None:
+    def _ping(self, ping: Ping) -> None:
         """Answer a ping as the network would."""
-        process, now_ns = self._here.get(ping.worker), self._loop.time_ns()
+        process = self._connected.get(ping.worker)
+        now_ns = self._loop.time_ns()
         membership = self._run.membership
         answer, after_ns = "accepted", 2 * self._latency_ns
         if self._plan.outages[ping.worker].covered_until(now_ns) > now_ns:
@@ -419,30 +428,33 @@ class SimCoordinator:
         next_s = next_expiry(membership.seats, self._loop.time(), membership.plan)
         if next_s is None:
             return
-        # Those taken for alive have to be dialled, where that ends the run, or all wait for it.
-        is_needed = not self._here or any(seat.settling for seat in membership.seats)
+        # Processes that are presumed alive must be pinged if that ends the run, or if all wait for
+        # it.
+        is_needed = not self._connected or any(seat.settling for seat in membership.seats)
         if self._loop.time() < membership.begins_at_s < math.inf:
-            next_s, is_needed = min(next_s, membership.begins_at_s), True
-        at_ns, planned = to_ns(next_s) + 1, self._run.next_look
+            next_s = min(next_s, membership.begins_at_s)
+            is_needed = True
+        at_ns = to_ns(next_s) + 1
+        planned = self._run.next_look
         if planned is None or planned[0] > at_ns or (is_needed and not planned[1]):
-            self._look_at(at_ns, is_needed=is_needed)
+            self._schedule_lease_check(at_ns, is_needed=is_needed)
 
-    def _look_at(self, at_ns: int, *, is_needed: bool) -> None:
+    def _schedule_lease_check(self, at_ns: int, *, is_needed: bool) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._run.next_look = at_ns, is_needed
         call_at = self._loop.call_at_ns if is_needed else self._loop.call_weakly_at_ns
-        self._timer = call_at(at_ns, self._look)
+        self._timer = call_at(at_ns, self._check_leases)
 
-    def _look(self) -> None:
-        """Take the reports of all live processes, then end leases."""
+    def _check_leases(self) -> None:
+        """Collect the reports of all live processes, then expire leases."""
         self._timer = self._run.next_look = None
         now_s = self._event_s()
         if self._is_away:
             return
-        for process in (*self._here.values(), *self._untold()):
+        for process in (*self._connected.values(), *self._finished_unconfirmed()):
             if not self._is_quiet(process.peer_id):
-                self._hear(process)
+                self._collect_report(process)
         resuming = self._run.in_method - self._run.processes  # each continues from its own boundary
         for seat in self._run.membership.seats:
             if seat.role == "syncer" or seat.worker in resuming:  # syncers return by themselves
@@ -450,14 +462,14 @@ class SimCoordinator:
         self._run.membership.tick(now_s)
         self.commit()
 
-    def _hear(self, process: Connected) -> None:
-        """Take a report that a process would have sent by now."""
+    def _collect_report(self, process: Connected) -> None:
+        """Apply the report that a process would have sent by now."""
         if self._is_away:
             return
         try:
             self._run.membership.report(process.report(), self._event_s())
         except EventRefused:
-            return  # it has been given up, and is told
+            return  # it was evicted, and the next view says so
 
     def report(self, process: Connected) -> None:
         """Send the report of a process that has passed a boundary."""

@@ -1,6 +1,6 @@
 """Simulated disks, on which the checkpoints of workers survive a crash.
 
-Where all workers are lost, the run continues from them, as it does between machines.
+Where all workers are lost, the run continues from them, as in the cluster runtime.
 """
 
 from __future__ import annotations
@@ -93,14 +93,14 @@ class Disk:
         return plain, tensors
 
     def refill(self, plain: dict[str, Any], tensors: dict[str, Tensor]) -> None:
-        """Take the checkpoints that `content` gave."""
+        """Restore the checkpoints that `content` returned."""
         self._saved = {
             int(completed): OwnCheckpoint(tensors=below(f"{completed}.", tensors), **own)
             for completed, own in plain.items()
         }
 
     def offer(self, run_id: str) -> Offer:
-        """Return the checkpoints that the worker can go on from."""
+        """Return the checkpoints that the worker can resume from."""
         return Offer.of({r: {"run_id": run_id, **vars(own)} for r, own in self._saved.items()})
 
     def load(self, round_index: int, replica: Replica, kind: type[MethodState]) -> MethodState:
@@ -109,7 +109,7 @@ class Disk:
         return self._saved[round_index].restore(replica, kind)
 
     def drop_after(self, round_index: int) -> None:
-        """Drop the checkpoints of later rounds: the run goes on from this one."""
+        """Drop the checkpoints of later rounds: the run continues from this one."""
         self._saved = {r: s for r, s in self._saved.items() if r <= round_index}
 
     def load_moments(self, replica: Replica) -> None:

@@ -13,7 +13,7 @@ class Ending:
     """Decides when checkpoints begin and when the run ends.
 
     Args:
-        newest_round: that a worker has reached; of a run that is resumed.
+        newest_round: for a resumed run, the newest round that a worker had reached.
 
     Attributes:
         over: done when the run is; its error is what ended it before the last round.
@@ -33,8 +33,9 @@ class Ending:
     def reach(self, index: int) -> bool:
         """Note that a worker has reached the boundary before round `index`.
 
-        Returns whether a checkpoint is to begin there: of the boundary, at its first worker; beside
-        syncers, where each has rounds of its own, at any worker once the run is to stop.
+        Returns whether a checkpoint begins there. It begins with the first worker at a boundary; in
+        a run with syncers, where each worker has its own rounds, with any worker once the run is to
+        stop.
         """
         if self._stop.requested and self._stop_round is None:
             self._stop_round = max(index, min(self._newest_round + 1, self._run.num_rounds))
@@ -46,12 +47,12 @@ class Ending:
             return True
         every = self._run.settings.checkpoint_every
         planned = bool(every and index % every == 0) or index == self._stop_round
-        if every is None and not self._run.syncers:  # so that it can go on for more rounds
+        if every is None and not self._run.syncers:  # so that it can be resumed for more rounds
             planned = planned or index == self._run.num_rounds
         return is_first and planned
 
     def complete(self, index: int, *, written: bool) -> None:
-        """End the run, where it ends here.
+        """End the run if a stop was requested and this boundary is where it stops.
 
         Args:
             index: all workers have passed the boundary before this round, or a checkpoint that

@@ -9,18 +9,19 @@ class Listener(Protocol):
     """Receives the events of a run, in order. It cannot change the run."""
 
     def on_start(self, total_steps: int, start_steps: int) -> None:
-        """Take the number of inner steps of all workers, and how many a resumed run has done."""
+        """Receive the total inner steps of all workers, and how many a resumed run has done."""
         return
 
     def on_steps(self, num_steps: int) -> None:
-        """Take the number of inner steps that a worker has just done."""
+        """Receive the number of inner steps that a worker has just done."""
         return
 
     def on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Take a "start", "round", "measure", "lost", "joined", "resumed", "checkpoint", "end".
+        """Receive an event of the run.
 
-        A worker has "resumed" from its own checkpoint where all had been lost. "memory" tells what
-        a large run is about to take.
+        Kinds include "start", "round", "measure", "lost", "joined", "resumed", "checkpoint" and
+        "end". A worker has "resumed" from its own checkpoint where all had been lost. "memory"
+        reports how much memory a large run will take.
         """
         return
 

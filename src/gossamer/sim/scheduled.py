@@ -16,7 +16,7 @@ def to_ns(seconds: float) -> int:
 
 
 class Scheduler(Protocol):
-    """An event loop, as a call that it has scheduled sees it."""
+    """The part of the event loop that scheduled calls use."""
 
     def schedule(
         self,
@@ -60,7 +60,7 @@ class ScheduledCall(asyncio.TimerHandle):
         self._cancelled = False
 
     def cancel(self) -> None:
-        """Do not run it; no effect once it has run."""
+        """Cancel the call; no effect once it has run."""
         if self._callback is None:
             return
         self._callback = None
@@ -83,7 +83,7 @@ class ScheduledCall(asyncio.TimerHandle):
 class Sleep:
     """Awaitable timer that wakes its task directly: one event where a future takes two.
 
-    It speaks the part of the future protocol that `asyncio.Task` uses.
+    It implements the part of the future protocol that `asyncio.Task` uses.
     """
 
     __slots__ = (

@@ -1,4 +1,4 @@
-"""`simulate`: one run of one method in the simulated world, from settings to summary."""
+"""`simulate`: one simulated run of one method, from settings to summary."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class SimulationResult:
     Args:
         parameters: [M, P], every worker's parameters after its last outer step (of a worker that
             was lost, as they were then), in host memory; on the meta device without numerics. Where
-            workers have joined, a row for each place: theirs follow those of the syncers.
+            workers have joined, a row for each peer id: theirs follow those of the syncers.
         workers: indices of the workers that did the last round.
         summary: the run in numbers; the keys that every run folder's `summary.json` has.
         history: rounds, measurements and losses of workers, in order.
@@ -102,7 +102,7 @@ def simulate(
     """Train with `method` on simulated workers; `gossamer.simulate` describes the arguments.
 
     Where workers may crash `checkpoint_every` is one of the run's settings: each has its own newest
-    checkpoints when it returns, and where all were lost, the run goes on from them. With a
+    checkpoints when it returns, and where all were lost, the run continues from them. With a
     `JointPass` for `batched` it shares its passes with other runs, as `simulate_together` does it.
     Without `cuts_averages` each average goes in one piece, which takes a third less time to
     simulate, and lacks the headers of the other pieces. `founding` is a recipe's `[cluster]`.
@@ -134,13 +134,10 @@ def simulate(
     free = free_bytes(find_device(training.device)) if real else None
     build = _engine_kind(batched, real=real)
     engine = prepare_engine(task, training, method, seed=seed, build=build)
-    method.validate_for(engine.layout, settings.num_workers)
-    if getattr(method, "js_threshold", None) is not None and not engine.predicts:
-        raise ConfigError("method.js_threshold needs a task with predictions")
-    _check_slices(settings.faults, engine)
+    _check_engine(settings, engine)
     header = _header(settings, training, engine, numerics, batched=bool(batched))
     plan = _check_memory(settings, engine, free) if free is not None else None
-    world = World(
+    simulation = World(
         settings,
         engine,
         header=header,
@@ -149,42 +146,42 @@ def simulate(
         saved=None if resume is None else load_checkpoint(Path(resume), header),
     )
     if plan is not None and plan.is_large:
-        world.state.emit("memory", {"message": str(plan)})
-    world.state.emit(
+        simulation.state.emit("memory", {"message": str(plan)})
+    simulation.state.emit(
         "start", {"method": method.name, "workers": settings.num_workers, "seed": seed}
     )
-    _run(world, is_alone=not isinstance(batched, JointPass))
-    result = _result(world.state)
-    world.state.emit("end", {"summary": result.summary})
+    _run(simulation, is_alone=not isinstance(batched, JointPass))
+    result = _result(simulation.state)
+    simulation.state.emit("end", {"summary": result.summary})
     return result
 
 
 def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engine]:
-    """Return what is called for an engine, with all that is known before the task is."""
+    """Return the constructor of the run's engine."""
     if not batched:
         return partial(Engine, real=real)
     return partial(BatchedEngine, joint=batched if isinstance(batched, JointPass) else None)
 
 
-def _run(world: World, *, is_alone: bool) -> None:
+def _run(simulation: World, *, is_alone: bool) -> None:
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.
-    seed = derive_seed(world.state.seed, "method")
-    seeded = world.state.engine.generators.seeded(seed) if is_alone else nullcontext()
+    seed = derive_seed(simulation.state.seed, "method")
+    seeded = simulation.state.engine.generators.seeded(seed) if is_alone else nullcontext()
     try:
-        with light_collector(), seeded, current_device(world.state.engine.device):
-            world.run()
+        with light_collector(), seeded, current_device(simulation.state.engine.device):
+            simulation.run()
     except Interrupted:
         raise
     except GossamerError as error:
-        _explain(error, world.state)
+        _explain(error, simulation.state)
         raise
 
 
 def prepare_engine(
     task: Task, training: Training, method: Method, *, seed: int, build: Callable[..., Engine]
 ) -> Engine:
-    """Tell the task about the run, and build its model. Raises `ConfigError`."""
+    """Prepare the task for the run, and build its model. Raises `ConfigError`."""
     total_steps = training.rounds * method.inner_steps
     if isinstance(task, Prepares):
         task.prepare(num_workers=training.workers, seed=seed, num_steps=total_steps)
@@ -200,6 +197,15 @@ def prepare_engine(
             if next(iter(batches), None) is None:
                 raise ConfigError("the task has no evaluation batches")
     return engine
+
+
+def _check_engine(settings: WorldSettings, engine: Engine) -> None:
+    """Raise `ConfigError` if the method or the faults do not fit the task and its model."""
+    method = settings.method
+    method.validate_for(engine.layout, settings.num_workers)
+    if getattr(method, "js_threshold", None) is not None and not engine.predicts:
+        raise ConfigError("method.js_threshold needs a task with predictions")
+    _check_slices(settings.faults, engine)
 
 
 def _check_slices(faults: Faults, engine: Engine) -> None:
@@ -224,7 +230,7 @@ def _check_memory(
         engine.training,
         engine.device,
         method=settings.method,
-        num_replicas=_num_places(settings),
+        num_replicas=_num_peers(settings),
         free=free,
         activations=lambda: activation_bytes(engine.task, engine.training),
     ).check()
@@ -274,7 +280,7 @@ def _check(settings: WorldSettings, numerics: str, *, resumes: bool) -> None:
         raise ConfigError(f"checkpoint_every: a number of rounds, 0 or more, needed; got {every}")
     if every and settings.checkpoint_dir is None and not settings.faults.has_crashes:
         raise ConfigError(f"checkpoint_every = {every} needs a checkpoint_dir to write to")
-    settings.network.validate_for(_num_places(settings))
+    settings.network.validate_for(_num_peers(settings))
     settings.timing.validate_for(settings.num_workers)
     if numerics == "none":
         why = settings.method.needs_numerics()
@@ -284,7 +290,7 @@ def _check(settings: WorldSettings, numerics: str, *, resumes: bool) -> None:
             raise ConfigError('run.numerics = "none" has nothing to save or to resume')
 
 
-def _num_places(settings: WorldSettings) -> int:
+def _num_peers(settings: WorldSettings) -> int:
     return count_peers(settings.method, settings.num_workers, settings.faults)
 
 

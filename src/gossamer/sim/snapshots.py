@@ -1,9 +1,9 @@
 """Checkpoints that are being written, and the one that a resumed run continues from.
 
-Nothing waits for a checkpoint, so a run has the same course with and without them. Where all
-workers pass the same boundaries, a checkpoint has their states at one of these. Beside syncers,
-workers are saved at their next boundaries, and syncers after their next merges; one checkpoint is
-written at a time.
+Nothing waits for a checkpoint, so checkpoints do not change a run. Where all
+workers pass the same boundaries, a checkpoint has their states at one of these. In a run with
+syncers, workers are saved at their next boundaries, and syncers after their next merges; one
+checkpoint is written at a time.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ class Snapshots:
     """All checkpoints of a run that are open now.
 
     Args:
-        can_be_saved: whether nobody is on the way in or out, so that a checkpoint may begin.
-        observed: gives what observers know.
-        restore: gives it back to them, when all processes of a resumed run have gone on.
+        can_be_saved: whether no worker is joining or leaving, so that a checkpoint may begin.
+        observed: returns the state of the measurements (`sim.boundaries`).
+        restore: restores that state, once all processes of a resumed run have continued.
         saved: of such a run.
     """
 
@@ -44,21 +44,21 @@ class Snapshots:
 
     @property
     def is_going_on(self) -> bool:
-        """Return whether a process of a resumed run is still to come to where it was saved."""
+        """Return whether a process of a resumed run has yet to reach its saved instant."""
         return bool(self._absent)
 
     def resume(self, peer_id: int) -> None:
-        """A process is where it was saved: it has the letters that it had."""
+        """Restore the letters of a process that has reached its saved instant."""
         assert self._saved is not None
-        mine = self._saved.places[peer_id]
-        self._run.letters.boxes[peer_id].refill(mine.letters, below("letters.", mine.tensors))
+        saved = self._saved.processes[peer_id]
+        self._run.letters.boxes[peer_id].refill(saved.letters, below("letters.", saved.tensors))
         self._absent.remove(peer_id)
         if not self._absent:
             self._restore(self._saved.observed)
             self._saved = None
 
     def pass_boundary(self, worker: int, state: MethodState, *, begins: bool) -> int | None:
-        """Save a worker at its boundary, where it is to be; see `save`.
+        """Save a worker at its boundary, if an open checkpoint needs it; see `save`.
 
         `begins`: a checkpoint is to begin here, if one can.
         """
@@ -69,14 +69,14 @@ class Snapshots:
         return self.save(worker, state)
 
     def save(self, peer_id: int, state: MethodState) -> int | None:
-        """Save a process that is at a point where it can be.
+        """Add a process to the open checkpoint that needs it, if any.
 
-        Returns the round with which a checkpoint began that is complete by this.
+        Returns the checkpoint's round if this completes it, else None.
         """
         run = self._run
         for index, writer in self._open.items():
             is_due = index == state.rounds_completed or bool(run.syncers)
-            if is_due and peer_id in writer.here and peer_id not in writer.places:
+            if is_due and peer_id in writer.here and peer_id not in writer.processes:
                 writer.add(run, peer_id, state)
                 if writer.is_complete:
                     del self._open[index]
@@ -85,7 +85,7 @@ class Snapshots:
         return None
 
     def abandon(self) -> None:
-        """Drop unfinished checkpoints, as a process has ended, returned or been given up."""
+        """Drop unfinished checkpoints, as a process has ended, returned or been evicted."""
         for writer in self._open.values():
             writer.abandon(self._run)
         self._open.clear()

@@ -1,7 +1,7 @@
 """The processes of simulated syncers, which merge what workers send and train nothing.
 
-They are in no membership and pass no boundary. One that crashes returns with the state of its last
-merge and an empty mailbox. They end when the workers have ended.
+They are members of no round and pass no boundary. One that crashes returns with the state of its
+last merge and an empty mailbox. They end when the workers have ended.
 """
 
 from __future__ import annotations
@@ -23,29 +23,31 @@ T = TypeVar("T")
 
 
 class Syncers:
-    """All syncers of a run, at the places after the workers'."""
+    """All syncers of a run, whose peer ids follow those of the workers."""
 
     def __init__(self, run: RunState, boundaries: Boundaries) -> None:
         self._run = run
         self._boundaries = boundaries
-        self._going_on: dict[int, int] = {}  # places of a resumed run: when each was saved
+        self._resume_at_ns: dict[int, int] = {}  # of a resumed run: when each was saved
 
     def start(self) -> list[asyncio.Task[None]]:
         """Start a task for each syncer."""
         loop = self._run.loop
-        return [loop.create_task(self._live(p), name=f"syncer-{p}") for p in self._run.syncers]
+        return [
+            loop.create_task(self._run_processes(p), name=f"syncer-{p}") for p in self._run.syncers
+        ]
 
     def restore(self, peer_id: int, saved: SavedPlace) -> None:
-        """Put one back as it was, or away."""
+        """Restore a syncer's state, or its absence, from a checkpoint."""
         run = self._run
         blank = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
         run.syncer_states[peer_id] = saved.state(type(blank))
         if saved.absence is None:
-            self._going_on[peer_id] = saved.time_ns
+            self._resume_at_ns[peer_id] = saved.time_ns
         else:
             run.syncer_absences[peer_id] = saved.absence
 
-    async def _live(self, peer_id: int) -> None:
+    async def _run_processes(self, peer_id: int) -> None:
         run = self._run
         if peer_id not in run.syncer_states:
             state = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
@@ -80,8 +82,8 @@ class Syncers:
             members=lambda: run.membership.log,
             boundary=self._boundaries.keep,
         )
-        if peer_id in self._going_on:
-            await sleep_until_ns(self._going_on.pop(peer_id))
+        if peer_id in self._resume_at_ns:
+            await sleep_until_ns(self._resume_at_ns.pop(peer_id))
             # It may have merged because a worker had ended at this instant.
             await end_of_instant(run.loop)
             self._boundaries.resume(peer_id)
@@ -99,7 +101,8 @@ async def until_crash(
     run: RunState, peer_id: int, name: str, work: Coroutine[Any, Any, T]
 ) -> T | Crash:
     """Return the result of what a simulated process does, or its crash where that comes first."""
-    crash, crashed = run.plan.next_crash(peer_id, run.loop.time_ns()), list[Crash]()
+    crash = run.plan.next_crash(peer_id, run.loop.time_ns())
+    crashed: list[Crash] = []
     task = run.loop.create_task(work, name=name)
     timer: asyncio.Handle | None = None
     if crash is not None:

@@ -23,7 +23,8 @@ def simulate_together(runs: Sequence[Mapping[str, Any]]) -> list[SimulationResul
     Args:
         runs: arguments of `simulate`. Each has a task object of its own.
     """
-    stop, joint = StopFlag(), JointPass(len(runs))
+    stop = StopFlag()
+    joint = JointPass(len(runs))
 
     def one(run: Mapping[str, Any]) -> SimulationResult | GossamerError:
         with joint.turn():

@@ -1,7 +1,8 @@
 """The events of a run, as one hash and as the last lines before a failure.
 
 Each worker has its own chain of events, in its own order, so that a run which is resumed from
-snapshots taken at different instants continues every chain where it stood.
+snapshots taken at different instants continues every chain where it stood. The trace hash is the
+hash of the run's settings and all chains.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _LINES_KEPT = 40
 
 
 class Trace:
-    """Events of all workers.
+    """A hash chain of events for each worker, and the latest events as text.
 
     Args:
         num_workers: chains to keep.
@@ -35,7 +36,8 @@ class Trace:
     def note(self, worker: int, kind: str, first: object, tag: Tag | None, last: object) -> None:
         """Append one event of a worker."""
         about = "" if tag is None else _written(tag)
-        now_ns, event = self._now_ns(), f"{kind:<8} {first} {about} {last}"
+        now_ns = self._now_ns()
+        event = f"{kind:<8} {first} {about} {last}"
         line = self._chains[worker] + f"{now_ns} {event}".encode()
         self._chains[worker] = blake2b(line, digest_size=16).digest()
         self._recent.append((now_ns, worker, event))
@@ -45,7 +47,7 @@ class Trace:
         return self._chains[worker].hex()
 
     def restore(self, worker: int, chain: str) -> None:
-        """Go on from a saved chain."""
+        """Continue a worker's chain from a checkpoint."""
         self._chains[worker] = bytes.fromhex(chain)
 
     def hash(self) -> str:

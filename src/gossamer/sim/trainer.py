@@ -25,7 +25,7 @@ class SimTrainer:
         self._boundaries = boundaries
         self._replica = replica
         self._scratch: Tensor | None = None
-        # Told of all that begins, as it computes what workers do at the same time together.
+        # A batched engine must know of all work that begins, to compute it in one pass.
         self._batched = run.engine if isinstance(run.engine, BatchedEngine) else None
 
     def scratch(self) -> Tensor:
@@ -34,7 +34,7 @@ class SimTrainer:
         return self._scratch
 
     async def _spend(self, num_steps: int, num_points: int = 1, first: int | None = None) -> None:
-        """Let the time of inner steps pass: of each step once for each point that it works at."""
+        """Wait for the modelled time of inner steps; each counts once for each point."""
         run, worker = self._run, self._replica.worker
         start = end = run.loop.time_ns()
         first = self._replica.steps_completed if first is None else first
@@ -50,9 +50,9 @@ class SimTrainer:
         run.stats[worker].counter += num_steps
 
     def _sizes(self, num_steps: int) -> list[tuple[tuple[int, int], int]]:
-        """Return the worker's slices (see `Replica`) as its next steps begin, each with its steps.
+        """Return the next steps as runs of (slices, number of steps).
 
-        So large are the batches of these steps.
+        The slices (see `Replica`) at the start of a step decide the size of its batch.
         """
         run = self._run
         worker = self._replica.worker
@@ -121,7 +121,7 @@ class SimTrainer:
             failure = error
         if self._batched is None:
             # Here the numerics come first and then their time: the points are those of the call,
-            # and need no copy that would keep them while other tasks go on.
+            # and need no copy that would keep them while other tasks run.
             await self._spend(num_batches, len(points), first)
         if failure is not None:
             raise failure

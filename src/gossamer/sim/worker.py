@@ -1,4 +1,4 @@
-"""One process of a simulated worker, which takes part in a run as it would between machines."""
+"""One process of a simulated worker, which takes part in a run as in the cluster runtime."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class SimWorker(Worker):
     """One process of a worker, from its start to its end.
 
     Args:
-        place: the worker's index.
+        peer_id: the worker's index.
         state: of a resumed run, to continue from; its boundary was passed before the run stopped.
     """
 
@@ -75,13 +75,13 @@ class SimWorker(Worker):
     # ----------------------------------------------------------------------------- coordinator
 
     def take_peer_id(self, incarnation: int) -> None:
-        """Take a place that this process has from the start."""
+        """Connect as an initial member of the run, without joining."""
         self.incarnation = incarnation
         self.apply(self._coordinator.view)
         self._coordinator.opened(self)
 
     def identity(self) -> dict[str, Any]:
-        """Return the fields with which every message of a process that has a place begins."""
+        """Return the fields that identify this process in its messages to the coordinator."""
         return {
             "worker": self.peer_id,
             "run_id": self._run.membership.run_id,
@@ -101,11 +101,11 @@ class SimWorker(Worker):
         return self._newest_view()
 
     def watch(self) -> WatchRequest:
-        """Return the request to follow the run from now on."""
+        """Return a request to watch the run's views from now on."""
         return WatchRequest(**self.identity(), **self.position())
 
     def report(self) -> Report:
-        """Return a report of this moment."""
+        """Return a report of the worker's present progress."""
         progress, unreached = self.progress, self._transport.unreached
         progress.counter += self._trains
         progress.count_letter_wait()
@@ -163,7 +163,7 @@ class SimWorker(Worker):
             await self._coordinator.ask(self.peer_id, self.leaves("out_of_sync", str(error)))
 
     def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
-        """Return the event that this process leaves."""
+        """Return the membership event with which this process leaves."""
         request = LeaveRequest(
             **self.identity(),
             cause=cause,
@@ -183,7 +183,7 @@ class SimWorker(Worker):
         )
         self.apply(view_of(self._run.membership))
 
-    # ------------------------------------------------------------------------------------ life
+    # ----------------------------------------------------------------------------------- running
 
     async def run(self) -> MethodState | None:
         """Take part until the end; see `Participant.take_part`."""
@@ -244,7 +244,7 @@ class SimWorker(Worker):
         return pack(self._replica, state, self._moments, rounded=self._method.rounded_for_joiners)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        if self._skips_boundary:  # it was passed before the run went on from it
+        if self._skips_boundary:  # it was passed before the run was saved
             self._skips_boundary = False
             self._boundaries.resume(self.peer_id)
         else:

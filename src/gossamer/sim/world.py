@@ -1,7 +1,7 @@
 """A simulated run: the processes of all workers and syncers on one virtual clock.
 
-A worker's process takes part as it would between machines (`sim.worker`). It ends after the last
-round or with a crash, after which a new process may start in its place.
+A worker's process takes part as in the cluster runtime (`sim.worker`). It ends after the last
+round or with a crash, after which a new process may replace it.
 """
 
 from __future__ import annotations
@@ -75,22 +75,22 @@ class World:
             run.listener.on_start(total, sum(r.steps_completed for r in run.replicas))
             run.loop.run_until_complete(self._main())
         except Deadlock:
-            if not self._is_over_unheard():
-                self._explain_standstill()
+            if not self._has_ended_unnoticed():
+                self._explain_deadlock()
                 raise
         finally:
             run.loop.close()
 
-    def _is_over_unheard(self) -> bool:
+    def _has_ended_unnoticed(self) -> bool:
         """Return whether some workers have finished, and the others wait for them in vain.
 
         This happens where the coordinator has lost its store since, and does not know that the run
-        is over. Between machines the others give up after a while.
+        is over. In the cluster runtime the others time out after a while.
         """
         run = self.state
         return bool(run.finished) and run.membership.phase == "gathering"
 
-    def _explain_standstill(self) -> None:
+    def _explain_deadlock(self) -> None:
         """Raise `RunFailed` where no worker is left, or those that are left have no state."""
         at = f"at {self.state.loop.time():.1f} s"
         if len(self.state.absences) == len(self.state.workers):
@@ -104,12 +104,12 @@ class World:
 
     async def _main(self) -> None:
         tasks = [
-            self.state.loop.create_task(self._live(worker), name=f"worker-{worker}")
+            self.state.loop.create_task(self._run_processes(worker), name=f"worker-{worker}")
             for worker in self.state.workers
         ]
         tasks += self._syncers.start()
         for task in tasks:
-            task.add_done_callback(self._life_over)
+            task.add_done_callback(self._on_task_done)
         try:
             await self._ending.over
         finally:
@@ -119,44 +119,45 @@ class World:
                 await asyncio.wait([task])
             self._boundaries.disturb()  # a checkpoint that has begun will not be complete
 
-    def _life_over(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """End the run with the error that a worker's task has raised, such as the user's own."""
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._ending.fail(error)
 
-    async def _live(self, worker: int) -> None:
+    async def _run_processes(self, worker: int) -> None:
         """Run a worker's processes, one after the other."""
         process = await self._first_process(worker)
         while process is not None:
             crash = await self._run_process(process)
             if crash is None:
                 break
-            process = await self._return(worker, crash)
+            process = await self._await_return(worker, crash)
         self._ending.end_if_all_done()
 
     async def _first_process(self, worker: int) -> SimWorker | None:
-        saved, state = self._saved, None
+        saved = self._saved
+        state = None
         if worker in self.state.finished:
             return None
         if saved is not None:
-            mine = saved.places[worker]
-            if mine.absence is not None:
-                return await self._return(worker, mine.absence)
+            own = saved.processes[worker]
+            if own.absence is not None:
+                return await self._await_return(worker, own.absence)
             # In the saved run it worked until then, and those that were ahead waited for it.
             patience_of(self.state, worker, lambda: True, lambda topic, message: None)
-            await sleep_until_ns(mine.time_ns)
+            await sleep_until_ns(own.time_ns)
             blank = self.state.method.init(self.state.replicas[worker])
-            state = mine.state(type(blank))
+            state = own.state(type(blank))
         elif worker in self.state.newcomers:
             index = self.state.newcomers.index(worker)
             comes_ns = to_ns(self.state.settings.faults.join_times[index])
-            return await self._return(worker, Absence(comes_ns, "has yet to come"))
+            return await self._await_return(worker, Absence(comes_ns, "has yet to come"))
         process = SimWorker(self.state, self._boundaries, self._coordinator, worker, state)
         process.take_peer_id(self.state.membership.seats[worker].incarnation)
         return process
 
-    async def _return(self, worker: int, absence: Absence) -> SimWorker | None:
+    async def _await_return(self, worker: int, absence: Absence) -> SimWorker | None:
         """Wait until the worker returns, with a new process; None where it stays away."""
         self.state.absences[worker] = absence
         if absence.return_ns is None:
@@ -191,7 +192,7 @@ class World:
         return None
 
     def _left(self, process: SimWorker) -> None:
-        """Note that a process takes part no more."""
+        """Note that a process no longer takes part."""
         self.state.processes.remove(process.peer_id)
         self.state.in_method.discard(process.peer_id)
         self._coordinator.closed(process)
@@ -211,22 +212,22 @@ class World:
     # ------------------------------------------------------------------------------------ resume
 
     def _restore(self, saved: Saved) -> None:
-        """Put everything back as it was when the checkpoint began, or its process was saved."""
+        """Restore the run as it was when the checkpoint began, and each process as it was saved."""
         run = self.state
-        for peer_id, mine in saved.places.items():
-            run.stats[peer_id] = mine.stats
-            run.trace.restore(peer_id, mine.chain)
-            if mine.absence is not None:
+        for peer_id, own in saved.processes.items():
+            run.stats[peer_id] = own.stats
+            run.trace.restore(peer_id, own.chain)
+            if own.absence is not None:
                 run.post.kill(peer_id)
             elif peer_id in run.newcomers:
                 run.post.revive(peer_id)
             if peer_id in run.syncers:
-                self._syncers.restore(peer_id, mine)
+                self._syncers.restore(peer_id, own)
             else:
-                put_back(run.replicas[peer_id], mine.tensors, mine.progress)
-                if mine.absence is not None:
-                    run.absences[peer_id] = mine.absence
-                run.disks[peer_id].refill(mine.disk, below("disk.", mine.tensors))
+                put_back(run.replicas[peer_id], own.tensors, own.progress)
+                if own.absence is not None:
+                    run.absences[peer_id] = own.absence
+                run.disks[peer_id].refill(own.disk, below("disk.", own.tensors))
         run.finished = set(saved.finished)
         run.in_method = saved.going_on.difference(run.syncers)
         run.lost = list(saved.lost)

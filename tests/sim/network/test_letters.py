@@ -74,7 +74,7 @@ def test_an_older_one_on_its_way_is_taken_back() -> None:
     async def scenario() -> None:
         for step in range(1, 50):
             town.send(1, 0, step)
-        assert len(town.letters._flying) == 1
+        assert len(town.letters._in_flight) == 1
         await town.until(1.01)  # the line is free for the last one
         assert town.poll(0, 1) == 49
 

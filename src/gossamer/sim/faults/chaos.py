@@ -1,7 +1,7 @@
 """Failures of single chips in workers that consist of thousands of them.
 
 Chips fail as a Poisson process. A failure is noticed after a while, in which the worker trains on;
-what fails until then is handled together. The worker stops to go on without the failed chips
+what fails until then is handled together. The worker stops to continue without the failed chips
 (shrink), and again when they are back (grow). What fails while it is stopped is handled by that
 stop. So between two shrinks a worker trains for 1/rate + notice seconds on average, and the share
 of its time that it trains is
@@ -12,9 +12,9 @@ Source: the failure model of Decoupled DiLoCo (arXiv:2604.21428). Its chips retu
 an exponentiated Weibull distribution, of which neither the parameters nor the length of a stop are
 published. So `chips_return` is a constant, and the times of stops are fitted to the paper's table
 of goodputs: `elastic` and `restart`.
-Idle chips are not charged; a chip of a million that is away for a minute is nothing. But a failed
-chip may take its whole slice away, a fixed part of the worker. With `slices` that is so: until the
-chips are back, the worker trains on smaller batches, in the same time for each step.
+Idle chips are not charged; a chip of a million that is away for a minute is negligible. But a
+failed chip may take its whole slice away, a fixed part of the worker. With `slices` that is so:
+until the chips are back, the worker trains on smaller batches, in the same time for each step.
 """
 
 from __future__ import annotations
@@ -86,18 +86,18 @@ class Chaos(Settings):
         return self.chips / num_workers / self.chip_lifetime
 
     def expected_goodput(self, num_workers: int) -> float:
-        """The closed form that the process has in the long run."""
+        """Return the long-run goodput, in closed form."""
         rate = self.rate(num_workers)
         return 1 / (1 + (self.shrink + self.grow) * rate / (1 + self.notice * rate))
 
 
 def elastic(chips: float) -> Chaos:
-    """A worker that goes on without its failed chips."""
+    """Return the failure model of a worker that continues without its failed chips."""
     return Chaos(chips=chips)
 
 
 def restart(chips: float) -> Chaos:
-    """A job without elasticity, which starts again from its checkpoint; rms error 1.1 points."""
+    """Return the model of a job that restarts from its checkpoint; rms error 1.1 points."""
     return Chaos(chips=chips, notice=5.0, shrink=86.0, grow=0.0)
 
 

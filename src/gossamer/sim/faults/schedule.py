@@ -71,7 +71,7 @@ class _Drawn(Timeline):
             self._scheduled.popleft()
 
     def _draw(self, after_ns: int) -> None:
-        """Poisson arrivals: an exponential gap from the last start; then an exponential length."""
+        """Draw the next window: an exponential gap after the last start, and such a length."""
         index = self._num_drawn
         start_ns = after_ns + exponential_ns(3600.0 / self._rate, *self._key, index, "gap")
         length_ns = exponential_ns(self._mean_s, *self._key, index, "length")
@@ -82,7 +82,8 @@ class _Drawn(Timeline):
 class FaultPlan:
     """All faults of a run, as a pure function of (`faults`, `num_workers`, `seed`).
 
-    Workers are all places, syncers included; chips are those of the first `num_training` only.
+    Here "worker" is any peer id, syncers included; chips are those of the first `num_training`
+    only.
 
     Attributes:
         outages, hangs, stuck, slow: of each worker.
@@ -114,7 +115,7 @@ class FaultPlan:
         self._partitions = [_as_partition(p, num_workers) for p in faults.partitions]
         self._paths = [(_as_window(path), path.directions()) for path in faults.broken_paths]
         self.coordinator = _Drawn([_as_window(r) for r in faults.coordinator_restarts])
-        """When there is none."""
+        """The windows in which the coordinator is down."""
         self._change_cache: tuple[int, int | None] | None = None
         self.has_link_faults = bool(self._partitions or self._paths) or not all(
             outages.is_empty for outages in self.outages

@@ -29,11 +29,11 @@ class Fault(Settings):
     """One scheduled fault."""
 
     start: Duration = _START
-    _PLACES: ClassVar[tuple[str, ...]] = ()  # settings that name one each
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ()  # settings that each hold a peer id
 
     def places(self) -> Iterable[int]:
-        """Return the places that it names."""
-        return [getattr(self, name) for name in self._PLACES]
+        """Return the peer ids that the fault names."""
+        return [getattr(self, name) for name in self._PEER_FIELDS]
 
     def told(self) -> Iterable[str]:
         """Return a description of the fault."""
@@ -54,30 +54,30 @@ class OfWorker(Lasting):
     """A fault of one worker."""
 
     worker: int = _WORKER
-    _PLACES: ClassVar[tuple[str, ...]] = ("worker",)
-    _TOLD: ClassVar[str]
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ("worker",)
+    _DESCRIPTION: ClassVar[str]
 
     def told(self) -> Iterable[str]:
         """Return what happens to the worker."""
-        return (f"worker {self.worker}: {self._TOLD} {self._for}",)
+        return (f"worker {self.worker}: {self._DESCRIPTION} {self._for}",)
 
 
 class Outage(OfWorker):
     """A worker's link fails for a while."""
 
-    _TOLD: ClassVar[str] = "link down"
+    _DESCRIPTION: ClassVar[str] = "link down"
 
 
 class Hang(OfWorker):
     """A worker's process is frozen for a while: it computes nothing and answers nothing."""
 
-    _TOLD: ClassVar[str] = "hangs"
+    _DESCRIPTION: ClassVar[str] = "hangs"
 
 
 class StuckTraining(OfWorker):
     """A worker's training stops for a while, but its process still answers."""
 
-    _TOLD: ClassVar[str] = "training stands still"
+    _DESCRIPTION: ClassVar[str] = "training stands still"
 
 
 class SlowPhase(OfWorker):
@@ -121,7 +121,7 @@ class Partition(Lasting):
 class BrokenPath(Lasting):
     """One worker cannot reach another for a while."""
 
-    _PLACES: ClassVar[tuple[str, ...]] = ("source", "destination")
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ("source", "destination")
     source: int = Field(ge=0, description="index of the sending worker", examples=[0])
     destination: int = Field(
         ge=0, description="index of the worker that its messages do not reach", examples=[1]
@@ -137,7 +137,7 @@ class BrokenPath(Lasting):
         return self
 
     def directions(self) -> list[tuple[int, int]]:
-        """Return the (source, destination) pairs that this speaks of."""
+        """Return the (source, destination) pairs that are affected."""
         there = (self.source, self.destination)
         return [there, there[::-1]] if self.both_ways else [there]
 
@@ -170,7 +170,7 @@ class CoordinatorRestart(Lasting):
 class CrashAt(Fault):
     """A worker's process crashes, and may return."""
 
-    _PLACES: ClassVar[tuple[str, ...]] = ("worker",)
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ("worker",)
     worker: int = _WORKER
     start: Duration = Field(gt=0, description="simulated time of the crash")
     return_after: Duration | None = Field(
@@ -191,14 +191,14 @@ class JoinAt(Fault):
     count: int = Field(1, ge=1, description="number of workers")
 
     def told(self) -> Iterable[str]:
-        """Return how many come."""
+        """Return how many workers join."""
         return (f"{self.count} worker{'s' if self.count > 1 else ''} more",)
 
 
 class LeaveAt(Fault):
     """A worker leaves after its round, as with `gossamer drain`."""
 
-    _PLACES: ClassVar[tuple[str, ...]] = ("worker",)
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ("worker",)
     worker: int = _WORKER
     start: Duration = Field(gt=0, description="simulated time at which the worker is told to leave")
 
@@ -275,7 +275,7 @@ class Faults(Settings):
 
     @model_validator(mode="after")
     def _check_loads(self) -> Self:
-        """Faults that overlap without end would freeze a worker, or its link, for good."""
+        """Refuse rates at which faults overlap without end and freeze a worker or its link."""
         for name, rate, mean_s in (
             ("outage", self.outage_rate, self.mean_outage),
             ("hang", self.hang_rate, self.mean_hang),
@@ -297,7 +297,7 @@ class Faults(Settings):
 
     @property
     def join_times(self) -> list[float]:
-        """Return when each newcomer comes, in the order of their places."""
+        """Return when each newcomer comes, in the order of their peer ids."""
         return sorted(join.start for join in self.joins for _ in range(join.count))
 
     def scheduled(self) -> list[tuple[str, Fault]]:

@@ -1,4 +1,4 @@
-"""Windows of time, laid out as far as somebody asks."""
+"""Fault windows on a time axis, generated lazily as far as they are queried."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Timeline(ABC):
 
     @abstractmethod
     def _pass(self, window: Window) -> None:
-        """Go on to the window after the upcoming one."""
+        """Advance to the window after the upcoming one."""
 
     def _extend(self, until_ns: int) -> None:
         """Lay out all windows that start before `until_ns`."""

@@ -55,13 +55,13 @@ class Flow:
     remaining: int = field(default=0, init=False)  # work that was left then
     rate: int = field(default=0, init=False)  # since then
     stalled_ns: int = field(default=-1, init=False)  # since when its rate is 0; -1: it moves
-    due_ns: int = field(default=-1, init=False)  # when it is through or given up; -1: not planned
+    due_ns: int = field(default=-1, init=False)  # when it is through or has failed; -1: not planned
     arrives_ns: int = field(default=-1, init=False)  # when `on_done` is called
     error: CommError | None = field(default=None, init=False)
     links: tuple[int, ...] = field(default=(), init=False)  # indices of those that it uses
 
     def order(self) -> tuple[int, int, int, Tag, int]:
-        """Sorts flows by what they are, not by when they were listed."""
+        """Return a sort key that depends on the flow's content, not on the order of listing."""
         return (self.src, self.dst, self.started_ns, self.tag, self.num_bytes)
 
     def bytes_moved(self, now_ns: int) -> int:
@@ -70,7 +70,7 @@ class Flow:
         return self.num_bytes - left // WORK_PER_BYTE if self.state is FlowState.ACTIVE else 0
 
     def snapshot(self) -> dict[str, int | str]:
-        """Return the state that `SimNetwork.restore` needs beside the constructor's arguments."""
+        """Return the state that `SimNetwork.restore` needs besides the constructor's arguments."""
         state: dict[str, int | str] = {name: getattr(self, name) for name in _SAVED_INTS}
         state["state"] = self.state.value
         if self.error is not None:
@@ -79,7 +79,7 @@ class Flow:
         return state
 
     def load(self, snapshot: dict[str, int | str]) -> None:
-        """Take over what `snapshot` gave."""
+        """Restore the state that `snapshot` returned."""
         for name in _SAVED_INTS:
             setattr(self, name, int(snapshot[name]))
         self.state = FlowState(snapshot["state"])

@@ -1,10 +1,10 @@
 """Letters between simulated workers and syncers; see `gossamer.comm.syncers.letters`.
 
 Letters belong to no round, so a snapshot of the run has to hold those that are under way. Each says
-which snapshot was the newest that its sender had saved its state for. A place that has saved for a
-newer one when the letter comes notes it: the sender's saved state has sent it, the receiver's has
-not had it. (The rule is that of T. H. Lai and T. H. Yang, "On distributed snapshots", 1987, which
-needs no order among letters.)
+which snapshot was the newest that its sender had saved its state for. If the receiver has saved for
+a newer one when the letter arrives, the letter is kept with that snapshot: it was sent in the
+sender's saved state, and is not in the receiver's. (The rule is that of T. H. Lai and T. H. Yang,
+"On distributed snapshots", 1987, which needs no order among letters.)
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from gossamer.utils.tensors import is_finite
 
 
 @dataclass(eq=False, slots=True)
-class Posted:
+class SentLetter:
     """A letter that was sent.
 
     Args:
         fingerprint: of the payload.
         snapshot: the newest that its sender had saved its state for.
         before: the state of the flow when the next snapshot began; None: it was sent later.
-        was_had: it has come, and is in the state that its receiver has saved since.
+        was_had: it has arrived, and is in the state that its receiver has saved since.
     """
 
     src: int
@@ -46,16 +46,16 @@ class Posted:
 
     @property
     def key(self) -> LetterKey:
-        """Return what the receiver knows it by."""
+        """Return the letter's key in the receiver's letterbox."""
         return (self.src, self.letter.tag.kind, self.letter.tag.part)
 
 
 class SimLetters:
-    """The letters of a simulated world.
+    """The letters of a simulated run.
 
     Args:
-        num_places: workers, and syncers after them.
-        is_alive: whether a place has a process.
+        num_peers: number of workers and syncers.
+        is_alive: whether a peer id has a process.
     """
 
     def __init__(
@@ -67,62 +67,62 @@ class SimLetters:
         self._network = network
         self._is_alive = is_alive
         self.boxes = [Letterbox() for _ in range(num_peers)]
-        self._flying: dict[Flow, Posted] = {}
+        self._in_flight: dict[Flow, SentLetter] = {}
         self._leaving: dict[tuple[int, LetterKey], Flow] = {}  # by receiver: the newest
         self._snapshot = 0  # the newest that was begun
-        self._saved = [0] * num_peers  # the newest that each place has saved its state for
-        self._noted: list[Posted] | None = None  # sent before their sender's part of the newest
+        self._saved = [0] * num_peers  # the newest that each peer has saved its state for
+        self._noted: list[SentLetter] | None = None  # sent before their sender's part of the newest
 
     def send(self, src: int, letter: Outgoing, num_bytes: int, was_had: bool = False) -> None:
-        """Start a transfer of `num_bytes`, in place of an older letter that has not all left."""
+        """Start a transfer of `num_bytes`, in place of an older letter that is still being sent."""
         dst, tag = letter.dst, letter.tag
         older = self._leaving.pop((dst, (src, tag.kind, tag.part)), None)
-        if older in self._flying and older.state is not FlowState.ARRIVING:
-            del self._flying[older]
+        if older in self._in_flight and older.state is not FlowState.ARRIVING:
+            del self._in_flight[older]
             self._network.cancel(older)
         if not self._is_alive(dst):
             return
         flow = Flow(src, dst, num_bytes, tag, self._arrive, letter.traffic)
-        posted = self._take_on(src, letter, flow, was_had)
-        if self._noted is not None and posted.snapshot < self._snapshot:
-            self._noted.append(posted)
+        sent = self._register(src, letter, flow, was_had)
+        if self._noted is not None and sent.snapshot < self._snapshot:
+            self._noted.append(sent)
         self._network.start(flow)
 
-    def _take_on(self, src: int, letter: Outgoing, flow: Flow, was_had: bool) -> Posted:
+    def _register(self, src: int, letter: Outgoing, flow: Flow, was_had: bool) -> SentLetter:
         fingerprint = digest(letter.payload, letter.traffic)
-        posted = Posted(src, letter, flow, fingerprint, self._saved[src], was_had=was_had)
-        self._flying[flow] = posted
-        self._leaving[letter.dst, posted.key] = flow
-        return posted
+        sent = SentLetter(src, letter, flow, fingerprint, self._saved[src], was_had=was_had)
+        self._in_flight[flow] = sent
+        self._leaving[letter.dst, sent.key] = flow
+        return sent
 
     def _arrive(self, flow: Flow, error: CommError | None) -> None:
-        posted = self._flying.pop(flow, None)
-        if posted is None or posted.was_had:
+        sent = self._in_flight.pop(flow, None)
+        if sent is None or sent.was_had:
             return
-        src = posted.src
+        src = sent.src
         dst = flow.dst
-        letter = posted.letter
-        if digest(letter.payload, letter.traffic) != posted.fingerprint:
+        letter = sent.letter
+        if digest(letter.payload, letter.traffic) != sent.fingerprint:
             raise DataRace(
                 f"worker {src} wrote to a letter on its way to worker {dst} ({letter.tag.kind}); "
                 f"send a copy"
             )
-        if self._noted is not None and posted.snapshot < self._snapshot:
-            posted.was_had = self._saved[dst] < self._snapshot
-            kept = NOTHING if posted.was_had else letter.payload.clone()
-            posted.letter = replace(letter, payload=kept)
+        if self._noted is not None and sent.snapshot < self._snapshot:
+            sent.was_had = self._saved[dst] < self._snapshot
+            kept = NOTHING if sent.was_had else letter.payload.clone()
+            sent.letter = replace(letter, payload=kept)
         if error is not None or not self._is_alive(dst):
             return
         if letter.traffic.is_checked and not is_finite(letter.payload):
             return
-        came = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
-        self.boxes[dst].put(posted.key, came)
+        received = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
+        self.boxes[dst].put(sent.key, received)
 
     def gone(self, peer_id: int) -> None:
-        """Forget what a process had, and what is on its way from and to it."""
+        """Drop a process's letters, and cancel those in flight from and to it."""
         self.boxes[peer_id].clear()
-        for flow in [f for f in self._flying if peer_id in (f.src, f.dst)]:
-            del self._flying[flow]
+        for flow in [f for f in self._in_flight if peer_id in (f.src, f.dst)]:
+            del self._in_flight[flow]
             self._network.cancel(flow)
 
     # ------------------------------------------------------------------------------- snapshots
@@ -130,12 +130,12 @@ class SimLetters:
     def begin_snapshot(self) -> None:
         """Note the letters that belong to a new snapshot, from now on."""
         self._snapshot += 1
-        self._noted = list(self._flying.values())
-        for posted in self._noted:
-            posted.before = posted.flow.snapshot()
+        self._noted = list(self._in_flight.values())
+        for sent in self._noted:
+            sent.before = sent.flow.snapshot()
 
     def mark_saved(self, peer_id: int) -> None:
-        """Note that a place has saved its state for the newest snapshot."""
+        """Note that a peer has saved its state for the newest snapshot."""
         self._saved[peer_id] = self._snapshot
 
     def end_snapshot(self) -> tuple[list[dict[str, Any]], dict[str, Tensor]]:
@@ -144,15 +144,15 @@ class SimLetters:
         self._noted = None
         letters = [
             {
-                "flow": flow_to_json(posted.flow),
-                "sent_ns": posted.flow.started_ns,
-                "note": posted.letter.note,
-                "before": posted.before,
-                "was_had": posted.was_had,
+                "flow": flow_to_json(sent.flow),
+                "sent_ns": sent.flow.started_ns,
+                "note": sent.letter.note,
+                "before": sent.before,
+                "was_had": sent.was_had,
             }
-            for posted in noted
+            for sent in noted
         ]
-        return letters, {str(index): posted.letter.payload for index, posted in enumerate(noted)}
+        return letters, {str(index): sent.letter.payload for index, sent in enumerate(noted)}
 
     def restore(
         self,
@@ -160,19 +160,20 @@ class SimLetters:
         payloads: dict[str, Tensor],
         call_at_ns: Callable[..., object],
     ) -> list[tuple[Flow, dict[str, int | str]]]:
-        """Take up the letters of a snapshot, and send those again that were sent after it began.
+        """Restore a snapshot's letters, and resend those that were sent after it began.
 
         Returns the flows that were under way then, with their states, for the network.
         """
         under_way = []
         for index, saved in enumerate(letters):
-            flow, note = flow_from_json(saved["flow"]), tuple(saved["note"])
+            flow = flow_from_json(saved["flow"])
+            note = tuple(saved["note"])
             letter = Outgoing(flow.dst, flow.tag, payloads[str(index)], flow.traffic, note)
             if saved["before"] is None:
-                was_had, again = saved["was_had"], (flow.src, letter, flow.num_bytes)
-                call_at_ns(saved["sent_ns"], self.send, *again, was_had)
+                again = (flow.src, letter, flow.num_bytes, saved["was_had"])
+                call_at_ns(saved["sent_ns"], self.send, *again)
             else:
                 flow.on_done = self._arrive
-                self._take_on(flow.src, letter, flow, saved["was_had"])
+                self._register(flow.src, letter, flow, saved["was_had"])
                 under_way.append((flow, saved["before"]))
         return under_way

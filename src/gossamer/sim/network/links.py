@@ -8,6 +8,8 @@ All arithmetic is in integers: time in nanoseconds, rates in millionths of a byt
 what is left of a transfer in units of rate times time. So results are exact, do not depend on the
 order in which flows are listed, and planning again without a cause changes nothing. That is why
 a snapshot can be taken at any instant without disturbing the run.
+
+There are no queues: a transfer fails when it has not moved for one keepalive.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class PairLink(Settings):
     both_ways: bool = Field(default=True, description="also applies from destination to source")
 
     def directions(self) -> list[tuple[int, int]]:
-        """The (source, destination) pairs that this speaks of."""
+        """The (source, destination) pairs that it applies to."""
         there = (self.source, self.destination)
         return [there, there[::-1]] if self.both_ways else [there]
 
@@ -181,8 +183,8 @@ class SimNetwork:
         num_workers: workers are 0 .. num_workers - 1.
         faults: outages and partitions.
         seed: of the failure draws, which are pure functions of it and of what a flow is.
-        beside: pairs at one place: what passes between them is on no link, and is not lost. A path
-            that `settings` give such a pair is taken instead.
+        beside: pairs on one host: what passes between them is on no link, and is not lost. A
+            path that `settings` give such a pair is taken instead.
 
     Raises `ConfigError` where `settings` do not fit `num_workers`.
     """
@@ -217,11 +219,11 @@ class SimNetwork:
             for pair in link.directions()
         }
         given = [pair for link in settings.pairs for pair in link.directions()]
-        self._beside: dict[tuple[int, int], int] = {}  # the path of each such pair
+        self._colocated: dict[tuple[int, int], int] = {}  # the path of each such pair
         for first, second in beside:
             for pair in ((first, second), (second, first)):
                 if pair not in given:
-                    self._beside[pair] = len(self._capacity)
+                    self._colocated[pair] = len(self._capacity)
                     self._pair_latency_ns[pair] = 0
                     self._capacity.append(round(_BANDWIDTH_MAX * RATE_PER_BYTE_PER_S))
         self._active: dict[Flow, None] = {}
@@ -233,7 +235,7 @@ class SimNetwork:
         self._plan_requested = False
         self._links_change_ns: int | None = -1  # until when `_link_up` holds; None: for ever
         self._link_up: dict[tuple[int, int], bool] = {}
-        self._through = [0] * num_workers  # by place: bytes moved by flows that have ended
+        self._bytes_of_ended = [0] * num_workers  # by peer id
         self.bytes_delivered = 0
         """Bytes of all flows that arrived undamaged."""
 
@@ -253,13 +255,15 @@ class SimNetwork:
 
     def is_up(self, first: int, second: int) -> bool:
         """Return whether bytes can move between two workers now, both ways."""
-        now_ns, up = self._loop.time_ns(), self._faults.link_up
+        now_ns = self._loop.time_ns()
+        up = self._faults.link_up
         return up(first, second, now_ns) and up(second, first, now_ns)
 
     def bytes_moved(self, peer_id: int) -> int:
-        """Return the bytes that have moved to or from a place."""
-        now_ns, own = self._loop.time_ns(), (f for f in self._active if peer_id in (f.src, f.dst))
-        return self._through[peer_id] + sum(flow.bytes_moved(now_ns) for flow in own)
+        """Return the bytes that have moved to or from a peer."""
+        now_ns = self._loop.time_ns()
+        own = (f for f in self._active if peer_id in (f.src, f.dst))
+        return self._bytes_of_ended[peer_id] + sum(flow.bytes_moved(now_ns) for flow in own)
 
     def active_flows(self) -> list[Flow]:
         """Flows whose `on_done` is still to come, in an order of their content."""
@@ -287,7 +291,7 @@ class SimNetwork:
         flow.state = FlowState.DONE
 
     def restore(self, flows: Iterable[tuple[Flow, dict[str, int | str]]]) -> None:
-        """Take up flows from their snapshots; the clock shows the time when these were taken."""
+        """Restore flows from their snapshots; the clock must show the time of those."""
         for flow, snapshot in flows:
             check(flow.state is FlowState.NEW, "only a new flow can be restored")
             flow.load(snapshot)
@@ -310,12 +314,12 @@ class SimNetwork:
     def _leave(self, flow: Flow) -> None:
         del self._active[flow]
         moved = flow.bytes_moved(self._loop.time_ns())
-        self._through[flow.src] += moved
-        self._through[flow.dst] += moved
+        self._bytes_of_ended[flow.src] += moved
+        self._bytes_of_ended[flow.dst] += moved
 
     def _links_of(self, src: int, dst: int) -> tuple[int, ...]:
-        if (src, dst) in self._beside:
-            return (self._beside[src, dst],)
+        if (src, dst) in self._colocated:
+            return (self._colocated[src, dst],)
         ends = (src, self._num_workers + dst)
         pair = self._pair_link.get((src, dst)) if self._pair_link else None
         return ends if pair is None else (*ends, pair)
@@ -416,7 +420,7 @@ class SimNetwork:
         )
 
     def _end(self, flow: Flow, error: CommError | None) -> None:
-        """The flow leaves the links; its fate is known to the receiver after the latency."""
+        """Take a flow off its links; the receiver learns the outcome after the latency."""
         self._leave(flow)
         now_ns = self._loop.time_ns()
         flow.error = self._draw_error(flow) if error is None and self._is_lossy else error
@@ -435,7 +439,7 @@ class SimNetwork:
         flows.append(flow)
 
     def _draw_error(self, flow: Flow) -> CommError | None:
-        if (flow.src, flow.dst) in self._beside:
+        if (flow.src, flow.dst) in self._colocated:
             return None
         settings = self.settings
         tag = flow.tag

@@ -46,7 +46,8 @@ def flow_to_json(flow: Flow) -> dict[str, Any]:
 def flow_from_json(saved: dict[str, Any]) -> Flow:
     """A new flow whose payload nobody waits for."""
     fields = dict(saved)
-    tag, traffic = Tag(**fields.pop("tag")), CONTROL if fields.pop("control") else PAYLOAD
+    tag = Tag(**fields.pop("tag"))
+    traffic = CONTROL if fields.pop("control") else PAYLOAD
     return Flow(tag=tag, traffic=traffic, on_done=lambda flow, error: None, **fields)
 
 
@@ -60,28 +61,28 @@ class SimMessage(Incoming):
     """One payload on its way, waiting in a mailbox, or taken; implements `Transfer`."""
 
     digest: int
-    post: SimMessages
+    messages: SimMessages
     flow: Flow
     ack: asyncio.Future[None] | None = None
 
     @property
     def bytes_so_far(self) -> int:
-        return self.flow.bytes_moved(self.post.loop.time_ns())
+        return self.flow.bytes_moved(self.messages.loop.time_ns())
 
     async def delivered(self) -> None:
         if self.error is not None:
             raise self.error
         if self.ack is None:
-            self.ack = self.post.loop.create_future()
+            self.ack = self.messages.loop.create_future()
             if not self.is_coming:
                 self.ack.set_result(None)
         await self.ack
 
     def cancel(self) -> None:
-        self.post.withdraw(self)
+        self.messages.withdraw(self)
 
     def acknowledge(self) -> None:
-        """Tell the sender what has become of it."""
+        """Report the outcome of the transfer to its sender."""
         if self.ack is None or self.ack.done():
             return
         if self.error is None:
@@ -92,26 +93,28 @@ class SimMessage(Incoming):
 
 
 class SimMessages:
-    """The message service of a simulated world.
+    """The message service of a simulated run.
 
     Attributes:
-        boxes: of each place; what a worker is told of its peers is told to its box.
+        boxes: the mailbox of each peer id, which also learns of lost and returned peers.
     """
 
     def __init__(self, loop: VirtualLoop, network: SimNetwork, num_peers: int) -> None:
         self.loop = loop
         self.network = network
         self.boxes = [Mailbox[SimMessage](peer_id) for peer_id in range(num_peers)]
-        self._flying: dict[Flow, SimMessage] = {}
+        self._in_flight: dict[Flow, SimMessage] = {}
         self._alive = [True] * num_peers  # there is a process
-        self._cut_off: set[tuple[int, int]] = set()  # a place, and one that it could not get to
-        self._logs: dict[int, dict[str, list[dict[str, Any]]]] = {}  # by round of an open cut
+        self._cut_off: set[tuple[int, int]] = set()  # (peer, peer that it could not reach)
+        self._logs: dict[
+            int, dict[str, list[dict[str, Any]]]
+        ] = {}  # by round of an open checkpoint
         # The newest digest: in which event, of what, in which version.
         self._digest = 0
         self._digested: tuple[int, weakref.ref[Tensor], int] | None = None
 
     def start_log(self, round_index: int) -> None:
-        """Note the transfers of earlier rounds that start or are given up from now on."""
+        """Note the transfers of earlier rounds that start or are cancelled from now on."""
         self._logs[round_index] = {"started": [], "cancelled": []}
 
     def take_log(self, round_index: int) -> dict[str, list[dict[str, Any]]]:
@@ -123,7 +126,7 @@ class SimMessages:
             if of_earlier_round(flow.tag, round_index):
                 log[what].append({"time_ns": self.loop.time_ns(), "flow": flow_to_json(flow)})
 
-    # ----------------------------------------------------------------------------------- its way
+    # --------------------------------------------------------------------------------- transfers
 
     def send(self, src: int, sent: Outgoing, num_bytes: int) -> SimMessage:
         """Start a transfer of `num_bytes` on the network."""
@@ -132,11 +135,11 @@ class SimMessages:
         message = SimMessage(
             (src, tag),
             payload=sent.payload,
-            post=self,
+            messages=self,
             flow=flow,
             digest=self._digest_of(sent.payload, sent.traffic),
         )
-        self._flying[flow] = message
+        self._in_flight[flow] = message
         if self.boxes[src].is_lost(dst):
             self._break_off(message, PeerLost(f"worker {dst} is gone"))
         elif self._alive[dst]:
@@ -168,14 +171,14 @@ class SimMessages:
 
     def _break_off(self, message: SimMessage, error: CommError) -> None:
         """End a transfer at both ends now; no effect once it has arrived or failed."""
-        if self._flying.pop(message.flow, None) is not None:
+        if self._in_flight.pop(message.flow, None) is not None:
             self.network.cancel(message.flow)
             self.boxes[message.flow.dst].fail(message, error)
             message.acknowledge()
 
     def _arrive(self, flow: Flow, error: CommError | None) -> None:
-        """The network is done with a flow: hand the payload over, or tell both ends."""
-        message = self._flying.pop(flow, None)
+        """Deliver the payload of a finished flow, or report its error to both ends."""
+        message = self._in_flight.pop(flow, None)
         if message is None:
             return
         src, box = flow.src, self.boxes[flow.dst]
@@ -195,14 +198,14 @@ class SimMessages:
             # Without storage there is nothing that the sender could still write to.
             message.payload = payload if payload.is_meta else payload.clone()
             box.arrive(message)
-        if message.ack is not None:  # who asks from now on is told at once
+        if message.ack is not None:  # later calls of `delivered` return at once
             delay_ns = max(1, self.network.latency_ns(src, flow.dst))
             self.loop.call_at_ns(self.loop.time_ns() + delay_ns, message.acknowledge)
 
     def withdraw(self, message: SimMessage) -> None:
-        """Give a transfer up; what was not yet taken never will be."""
+        """Cancel a transfer; a payload that was not yet received never will be."""
         src = message.key[0]
-        if self._flying.pop(message.flow, None) is not None:
+        if self._in_flight.pop(message.flow, None) is not None:
             self.network.cancel(message.flow)
             self._note("cancelled", message.flow)
         elif message.state != "arrived":
@@ -212,18 +215,18 @@ class SimMessages:
         message.acknowledge()
 
     async def settled(self, peer_id: int) -> None:
-        """Wait until all that a place has sent has arrived or has failed."""
-        for message in [m for m in self._flying.values() if m.key[0] == peer_id]:
+        """Wait until all that a peer has sent has arrived or has failed."""
+        for message in [m for m in self._in_flight.values() if m.key[0] == peer_id]:
             with suppress(CommError):
                 await message.delivered()
 
     # --------------------------------------------------------------------------------- processes
 
     def kill(self, peer_id: int) -> None:
-        """End a process: what it had is gone, and what is on its way breaks."""
+        """End a process: drop its mailbox, and break its transfers."""
         self._alive[peer_id] = False
         self.boxes[peer_id] = Mailbox(peer_id)
-        for message in list(self._flying.values()):
+        for message in list(self._in_flight.values()):
             if peer_id in (message.key[0], message.flow.dst):
                 self.network.cancel(message.flow)
                 self._expire(message)
@@ -237,15 +240,15 @@ class SimMessages:
         return self._alive[peer_id]
 
     def peer_lost(self, peer_id: int, peer: int) -> None:
-        """A process takes a peer for gone: fail what there is between them."""
+        """Fail all transfers between a process and a peer that it considers gone."""
         self.boxes[peer_id].peer_lost(peer)
         lost = PeerLost(f"worker {peer} is gone")
-        for message in list(self._flying.values()):
+        for message in list(self._in_flight.values()):
             if {peer_id, peer} == {message.key[0], message.flow.dst}:
                 self._break_off(message, lost)
 
     def unreached(self, peer_id: int) -> tuple[int, ...]:
-        """Return the places that something could not get to from this one, and still cannot."""
+        """Return the peers that a transfer of this one failed to reach, and still cannot."""
         self._cut_off = {ends for ends in self._cut_off if not self.network.is_up(*ends)}
         return tuple(sorted(peer for own, peer in self._cut_off if own == peer_id))
 

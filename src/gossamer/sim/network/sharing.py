@@ -19,8 +19,9 @@ def max_min_rates(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> 
         links: per flow, the indices of the links that it uses (at least one).
         capacity: per link.
 
-    All rates rise together until a link is full; its flows keep what they have, the others go on.
-    Shares are rounded down, so a link can keep up to (number of its flows - 1) units unused.
+    All rates rise together until a link is full; its flows keep what they have, the others rise
+    further. Shares are rounded down, so a link can keep up to (number of its flows - 1) units
+    unused.
     """
     if len(links) <= 1:
         return [min(capacity[link] for link in used) for used in links]

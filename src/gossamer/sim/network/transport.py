@@ -1,4 +1,4 @@
-"""A place's connection to the simulated network: messages, letters and news of its peers."""
+"""One peer's connection to the simulated network: messages, letters and peer changes."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class SimEndpoint(Transport, Mail):
     """Implements `gossamer.runtime.interfaces.Endpoint`, and the transport of a `Participant`.
 
     Args:
-        place: among workers and syncers.
+        peer_id: index among workers and syncers.
         weigh: what a payload is charged with on the wire.
-        note: hears of all that is sent and received, for the trace.
-        thaw: waits until the place's process is not frozen.
+        note: called with all that is sent and received, for the trace.
+        thaw: waits until the peer's process is not frozen.
     """
 
     def __init__(
         self,
-        post: SimMessages,
+        messages: SimMessages,
         letters: SimLetters,
         peer_id: int,
         *,
@@ -48,9 +48,9 @@ class SimEndpoint(Transport, Mail):
         note: Note = _no_note,
         thaw: Callable[[int], Awaitable[None]] = _no_thaw,
     ) -> None:
-        self._post = post
+        self._messages = messages
         self._letters = letters
-        self._place = peer_id
+        self._peer_id = peer_id
         self.weight = weigh
         self._note = note
         self._thaw = thaw
@@ -58,8 +58,8 @@ class SimEndpoint(Transport, Mail):
 
     @property
     def _box(self) -> Mailbox[SimMessage]:
-        """The mailbox of the process that is there now."""
-        return self._post.boxes[self._place]
+        """The mailbox of the peer's present process."""
+        return self._messages.boxes[self._peer_id]
 
     # -------------------------------------------------------------------------------- messages
 
@@ -67,20 +67,20 @@ class SimEndpoint(Transport, Mail):
         num_bytes = self.weight(message)
         # A donor's transfers and empty messages are in no order with the method's own.
         if message.tag.kind != "join" and message.tag.phase not in (RENEWAL, PRESENCE):
-            self._note(self._place, "send", message.dst, message.tag, num_bytes)
-        return self._post.send(self._place, message, num_bytes)
+            self._note(self._peer_id, "send", message.dst, message.tag, num_bytes)
+        return self._messages.send(self._peer_id, message, num_bytes)
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         try:
             payload = await self._box.recv(src, tag, timeout_s)
         except CommError as error:
-            await self._thaw(self._place)
+            await self._thaw(self._peer_id)
             if tag.kind != "join":
-                self._note(self._place, "lost", src, tag, type(error).__name__)
+                self._note(self._peer_id, "lost", src, tag, type(error).__name__)
             raise
-        await self._thaw(self._place)
+        await self._thaw(self._peer_id)
         if tag.kind != "join":
-            self._note(self._place, "recv", src, tag, "")
+            self._note(self._peer_id, "recv", src, tag, "")
         return payload
 
     def averaging(self, average: Average) -> AbstractContextManager[None]:
@@ -91,38 +91,38 @@ class SimEndpoint(Transport, Mail):
         self._box.begin_round(round_index)
 
     async def settled(self) -> None:
-        """Return at once: the network goes on with what was sent."""
+        """Return at once: the network completes what was sent by itself."""
 
     # --------------------------------------------------------------------------------- letters
 
     def dispatch_letter(self, letter: Outgoing) -> None:
         tag = letter.tag._replace(round_index=self._round_index)
-        self._note(self._place, "post", letter.dst, tag, letter.note)
-        self._letters.send(self._place, letter, self.weight(letter))
+        self._note(self._peer_id, "post", letter.dst, tag, letter.note)
+        self._letters.send(self._peer_id, letter, self.weight(letter))
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
-        letter = self._letters.boxes[self._place].poll(src, kind, part)
+        letter = self._letters.boxes[self._peer_id].poll(src, kind, part)
         if letter is not None:
             tag = Tag(kind, self._round_index, step=letter.step, part=part)
-            self._note(self._place, "poll", src, tag, letter.note)
+            self._note(self._peer_id, "poll", src, tag, letter.note)
         return letter
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
-        return self._letters.boxes[self._place].arrived()
+        return self._letters.boxes[self._peer_id].arrived()
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
-        news = await self._letters.boxes[self._place].mail(seen, timeout)
-        await self._thaw(self._place)
+        news = await self._letters.boxes[self._peer_id].mail(seen, timeout)
+        await self._thaw(self._peer_id)
         return news
 
     def begin_letters(self) -> None:
-        """Forget the letters of this process's part before, and its round."""
+        """Drop the letters and the round of the process's previous run of the method."""
         self._round_index = 0
-        self._letters.gone(self._place)
+        self._letters.gone(self._peer_id)
 
     def notify(self) -> None:
         """Wake the tasks that wait for letters."""
-        self._letters.boxes[self._place].notify()
+        self._letters.boxes[self._peer_id].notify()
 
     # ----------------------------------------------------------------------------------- peers
 
@@ -130,11 +130,11 @@ class SimEndpoint(Transport, Mail):
         """Ignore the address: there is one network."""
 
     def peer_lost(self, worker: int) -> None:
-        self._post.peer_lost(self._place, worker)
+        self._messages.peer_lost(self._peer_id, worker)
 
     def peer_back(self, worker: int) -> None:
         self._box.peer_back(worker)
-        self._letters.boxes[self._place].count_anew(worker)
+        self._letters.boxes[self._peer_id].count_anew(worker)
 
     def peer_finished(self, worker: int) -> None:
         self._box.peer_finished(worker)
@@ -144,5 +144,5 @@ class SimEndpoint(Transport, Mail):
 
     @property
     def unreached(self) -> tuple[int, ...]:
-        """Workers that something could not get to, and still cannot."""
-        return self._post.unreached(self._place)
+        """The workers that a transfer failed to reach, and still cannot."""
+        return self._messages.unreached(self._peer_id)

@@ -1,6 +1,6 @@
 """Labelled images from files: MNIST-style IDX and the binary version of CIFAR-10.
 
-Nothing is unpickled. Loaded images are cached, so that the runs of a comparison share it.
+Nothing is unpickled. Loaded images are cached, so that the runs of a comparison share them.
 
 An IDX file, the format of MNIST and its relatives, holds:
 
