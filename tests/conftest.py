@@ -27,6 +27,7 @@ from hypothesis import HealthCheck, settings
 
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import warm_python as warm
+from harnesses.process_marks import ProcessMarks
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays
@@ -45,6 +46,8 @@ os.environ["PATH"] = os.pathsep.join(
 )
 if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # by `nohup`; programs would inherit that
     signal.signal(signal.SIGHUP, lambda *_: None)
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell's `&`; tests send Ctrl-C
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _is_of_this_test(record: logging.LogRecord) -> bool:
@@ -57,7 +60,8 @@ logging.getLogger("asyncio").addFilter(_is_of_this_test)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the server of the warm Python, once for all of xdist's workers."""
+    """Watch for processes, and start the warm Python's server once for all of xdist's workers."""
+    config.pluginmanager.register(ProcessMarks(config))
     if warm.FOLDER in os.environ:
         return
     folder = tempfile.TemporaryDirectory(prefix="warm-")

@@ -116,9 +116,8 @@ def simulated() -> dict[str, Any]:
 
 def real() -> dict[str, Any]:
     """Let five join and three leave among processes on this machine."""
-    sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "cluster"))
-    from processes import Cluster, forge_in
-    from scavenging_runs import RUN, come_and_go
+    from harnesses.processes import Cluster, forge_in
+    from harnesses.scavenging_runs import RUN, come_and_go
 
     with tempfile.TemporaryDirectory() as folder, forge_in(Path(folder)) as forge:
         return come_and_go(Cluster(forge, Path(folder), **RUN))

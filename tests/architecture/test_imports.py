@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,11 @@ import gossamer
 
 PACKAGE = Path(gossamer.__file__).parent
 SOURCES = sorted(PACKAGE.rglob("*.py"))
+PACKAGES = [
+    ".".join(path.parent.relative_to(PACKAGE.parent).parts)
+    for path in SOURCES
+    if path.name == "__init__.py"
+]
 
 PURE = {
     "__future__",
@@ -29,9 +35,8 @@ PURE = {
 TRAINING_INTERFACE = {
     f"gossamer.training.{name}" for name in ("buffers", "layout", "replica", "settings", "task")
 }
-FOUNDATION = {
-    f"gossamer.{name}"
-    for name in ("errors", "migrations", "references", "seeding", "settings", "units")
+FOUNDATION = {f"gossamer.{name}" for name in ("errors", "migrations", "settings")} | {
+    f"gossamer.utils.{name}" for name in ("class_loading", "seeding", "units")
 }
 
 # A layer and what it may import; a name covers everything below it.
@@ -53,25 +58,43 @@ MAY_IMPORT = {
     | {"gossamer.errors", "gossamer.migrations"},
 }
 
-# A layer and what it must never import.
-RECIPES = {
-    "gossamer.recipe.loading",
-    "gossamer.recipe.validation",
-    "gossamer.recipe.runtime_support",
+# The layers of a package, lowest first. A part imports only parts of the layers before its own.
+LAYERS = {
+    "gossamer": [
+        {"errors"},
+        {"migrations"},
+        {"utils"},
+        {"settings", "tracking"},
+        {"training"},
+        {"tasks", "codec", "mixing", "outer"},
+        {"measure"},
+        {"comm"},
+        {"methods", "membership"},
+        {"runtime"},
+        {"sim", "cluster"},
+        {"recipe", "replay", "testing"},
+        {"plan", "report", "deployment"},
+        {"launch", "reproduce"},
+        {"experiments", "exporting"},
+        {"runs"},
+        {"commands", "integrations"},
+        {"cli"},
+        {"__init__", "__main__"},
+    ],
+    "gossamer.cluster": [
+        {"net"},
+        {"settings", "transport"},
+        {"storage"},
+        {"coordinator"},
+        {"job", "probe", "environment"},
+        {"export", "process"},
+        {"join"},
+        {"__init__"},
+    ],
 }
-COMMANDS = {"gossamer.cli", "gossamer.commands"}
-WORLDS_AND_ABOVE = {"gossamer.sim", "gossamer.cluster", "gossamer.report"} | RECIPES | COMMANDS
-NEVER = {
-    "comm": WORLDS_AND_ABOVE | {"gossamer.methods"},
-    "members": WORLDS_AND_ABOVE,
-    "outer": WORLDS_AND_ABOVE | {"gossamer.methods", "gossamer.comm"},
-    "mixing": WORLDS_AND_ABOVE | {"gossamer.methods", "gossamer.comm"},
-    "codec": WORLDS_AND_ABOVE | {"gossamer.methods", "gossamer.comm"},
-    "training": WORLDS_AND_ABOVE | {"gossamer.methods"},
-    "measure": WORLDS_AND_ABOVE | {"gossamer.methods"},
-    "sim": {"gossamer.cluster", "gossamer.report"} | RECIPES | COMMANDS,
-    "cluster": {"gossamer.sim", "gossamer.report"} | COMMANDS,
-    "report": {"gossamer.cluster"} | COMMANDS,
+LEVELS = {
+    package: {part: level for level, parts in enumerate(layers) for part in parts}
+    for package, layers in LAYERS.items()
 }
 
 # What a method does not see: it says in `sends` what a codec may encode.
@@ -79,9 +102,9 @@ CODECS = {"gossamer.codec", "gossamer.comm.coding"}
 
 RIVALS = "gossamer.methods.rivals"
 
-# The wall clock and unseeded randomness: only where people look on.
+# The wall clock and unseeded randomness: only in real processes and in what users watch.
 CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
-MAY_SEE_THE_CLOCK = {"cli.py", "commands", "report", "cluster"}
+MAY_SEE_THE_CLOCK = {"cli.py", "commands", "report", "cluster", "launch"}
 
 
 def imports_of(tree: ast.AST, module: str) -> Iterator[tuple[int, str]]:
@@ -112,6 +135,26 @@ def may_import_rivals(relative: Path) -> bool:
     return name == "methods/__init__.py" or name.startswith("methods/rivals/")
 
 
+def part_of(name: str, package: str) -> str | None:
+    """The module or sub-package of `package` that a dotted name lies in."""
+    return (
+        name.removeprefix(f"{package}.").split(".")[0] if name.startswith(f"{package}.") else None
+    )
+
+
+def breaks_layers(module: str, name: str) -> bool:
+    """Whether `module` imports `name` from another part of its own layer, or from a later one."""
+    for package, levels in LEVELS.items():
+        importer = part_of(module, package)
+        imported = part_of(name, package)
+        if importer is None or imported in (None, importer, "__version__"):
+            continue
+        # What is no part is a name of the package's `__init__`, such as `gossamer.simulate`.
+        if levels.get(imported, levels["__init__"]) >= levels[importer]:
+            return True
+    return False
+
+
 def offences(source: str, path: Path) -> list[str]:
     """What a file imports against the rules."""
     relative = path.relative_to(PACKAGE)
@@ -121,7 +164,7 @@ def offences(source: str, path: Path) -> list[str]:
         where = f"{relative}:{line} imports {name}"
         if layer in MAY_IMPORT and not is_below(name, MAY_IMPORT[layer]):
             found.append(where)
-        if is_below(name, NEVER.get(layer, set())):
+        if breaks_layers(module_of(path), name):
             found.append(where)
         if layer == "methods" and relative.name != "base.py" and is_below(name, CODECS):
             found.append(where)
@@ -138,9 +181,29 @@ def test_the_import_rules_hold() -> None:
     assert [line for path in SOURCES for line in offences(path.read_text(), path)] == []
 
 
+@pytest.mark.parametrize("package", LAYERS)
+def test_every_part_has_a_layer(package: str) -> None:
+    parts = {part_of(module_of(path), package) for path in SOURCES} - {None}
+    assert parts == set(LEVELS[package])
+
+
+def test_every_package_says_what_it_offers() -> None:
+    inits = {
+        path.with_name("__init__.py") for path in SOURCES if PACKAGE / "data" not in path.parents
+    }
+    assert [
+        path for path in sorted(inits) if not ast.get_docstring(ast.parse(path.read_text()))
+    ] == []
+
+
 @pytest.mark.parametrize(
-    ("place", "source"),
+    ("file", "source"),
     [
+        ("training/new.py", "from gossamer.tasks.toy import TinyMLP"),
+        ("utils/new.py", "from gossamer import simulate"),
+        ("cluster/net/new.py", "from gossamer.cluster.transport import wire"),
+        ("cluster/process/new.py", "from ..join.run import Run"),
+        ("runtime/new.py", "import time"),
         ("methods/new.py", "import time"),
         ("methods/new.py", "import os"),
         ("methods/new.py", "def f():\n    from gossamer.sim import clock"),
@@ -154,7 +217,7 @@ def test_the_import_rules_hold() -> None:
         ("methods/new.py", "from gossamer.methods.rivals.storm import Storm"),
         ("sim/new.py", "from gossamer.methods.rivals import storm"),
         ("sim/new.py", "import gossamer.cluster.process.worker"),
-        ("cluster/new.py", "from gossamer.sim.clock import VirtualLoop"),
+        ("cluster/job.py", "from gossamer.sim.clock import VirtualLoop"),
         ("comm/new.py", "from gossamer.recipe.loading import Recipe"),
         ("outer/new.py", "from gossamer.report import tables"),
         ("mixing/new.py", "from random import shuffle"),
@@ -163,22 +226,23 @@ def test_the_import_rules_hold() -> None:
         ("report/new.py", "import pickle"),
     ],
 )
-def test_the_import_rules_see_each_offence(place: str, source: str) -> None:
-    assert len(offences(source, PACKAGE / place)) >= 1
+def test_the_import_rules_see_each_offence(file: str, source: str) -> None:
+    assert len(offences(source, PACKAGE / file)) >= 1
 
 
 @pytest.mark.parametrize(
-    ("place", "source"),
+    ("file", "source"),
     [
         ("methods/new.py", "from gossamer.comm.context import Context\nfrom torch import nn"),
         ("methods/new.py", "from gossamer.training.layout import ParameterLayout"),
         ("methods/rivals/new.py", "from gossamer.methods.rivals.storm import Storm"),
         ("report/new.py", "import time"),
+        ("cluster/join/new.py", "from gossamer.cluster.net import certs"),
         ("sim/new.py", "from gossamer.methods.base import Method"),
     ],
 )
-def test_the_import_rules_allow_what_is_right(place: str, source: str) -> None:
-    assert offences(source, PACKAGE / place) == []
+def test_the_import_rules_allow_what_is_right(file: str, source: str) -> None:
+    assert offences(source, PACKAGE / file) == []
 
 
 def circles(imports: dict[str, set[str]]) -> list[list[str]]:
@@ -199,18 +263,44 @@ def circles(imports: dict[str, set[str]]) -> list[list[str]]:
     return [list(group) for group in sorted(groups)]
 
 
-def test_no_module_imports_itself_by_way_of_others() -> None:
+@functools.cache
+def module_imports() -> dict[str, set[str]]:
+    """The modules of Gossamer that each of its modules imports."""
     modules = {module_of(path).removesuffix(".__init__"): path for path in SOURCES}
-    imports = {
+    return {
         module: {
             # The name that is imported is a module, or stands in one.
             name if name in modules else name.rpartition(".")[0]
-            for _, name in imports_of(ast.parse(path.read_text()), module)
+            for _, name in imports_of(ast.parse(path.read_text()), module_of(path))
             if name.startswith("gossamer.")
         }
         for module, path in modules.items()
     }
+
+
+def part_imports(imports: dict[str, set[str]], package: str) -> dict[str, set[str]]:
+    """The imports between the modules and sub-packages of a package, each taken as a whole."""
+    found: dict[str, set[str]] = {}
+    for module, names in imports.items():
+        if part := part_of(module, package):
+            others = {other for name in names if (other := part_of(name, package))}
+            found.setdefault(part, set()).update(others - {part})
+    return found
+
+
+def test_no_module_imports_itself_by_way_of_others() -> None:
+    assert circles(module_imports()) == []
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_the_parts_of_a_package_import_each_other_in_no_circle(package: str) -> None:
+    assert circles(part_imports(module_imports(), package)) == []
+
+
+def test_a_circle_through_a_sub_package_is_seen() -> None:
+    imports = {"p.a": {"p.sub.x"}, "p.sub.x": set(), "p.sub.y": {"p.a", "p.sub.x", "q.b"}}
     assert circles(imports) == []
+    assert circles(part_imports(imports, "p")) == [["a", "sub"]]
 
 
 def test_circles_are_seen() -> None:

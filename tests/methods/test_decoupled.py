@@ -39,7 +39,7 @@ def check_conserved(result: SimulationResult, num_fragments: int) -> None:
     assert counted == result.summary["samples"] * num_fragments
 
 
-def test_i12_with_one_fragment_and_no_delay_it_is_diloco() -> None:
+def test_with_one_fragment_and_no_delay_it_is_diloco() -> None:
     method = DecoupledDiLoCo(inner_steps=3, quorum=4, fragments=1, due_steps=0, merge="average")
     decoupled, diloco = run(method), run(DiLoCo(inner_steps=3))
     assert torch.equal(decoupled.parameters, diloco.parameters)

@@ -109,7 +109,7 @@ def test_a_round_that_ends_with_its_only_mix_of_all_is_local_sgd() -> None:
 
 
 @pytest.mark.parametrize("topology", ["ring", "random_pairs"])
-def test_i10_gasloc_with_one_step_and_no_momentum_is_adapt_then_combine(topology: str) -> None:
+def test_gasloc_with_one_step_and_no_momentum_is_adapt_then_combine(topology: str) -> None:
     method = DSGD(inner_steps=1, topology=topology, order="adapt_then_combine")
     gasloc = GASLoC(inner_steps=1, topology=topology, outer_learning_rate=1, outer_momentum=0)
     one = run(method, task=MLP, training=ADAMW, rounds=20).parameters

@@ -141,7 +141,7 @@ def test_where_degrees_differ_the_mean_of_all_is_kept() -> None:
 # ------------------------------------------------------------------------------- what it reduces to
 
 
-def test_i8_on_the_complete_graph_it_is_diloco() -> None:
+def test_on_the_complete_graph_it_is_diloco() -> None:
     given_ = {"inner_steps": 3, "outer_learning_rate": 0.7, "outer_momentum": 0.9}
     diloco = run(DiLoCo(**given_))
     assert distance(run(GASLoC(topology="complete", **given_)), diloco) < 1e-14
@@ -154,7 +154,7 @@ def test_on_the_complete_graph_without_an_outer_optimizer_it_is_local_sgd() -> N
 
 
 @pytest.mark.parametrize("topology", ["ring", "random_pairs", "one_peer_exponential", "star"])
-def test_i10_with_one_step_and_no_outer_optimizer_it_is_adapt_then_combine(topology: str) -> None:
+def test_with_one_step_and_no_outer_optimizer_it_is_adapt_then_combine(topology: str) -> None:
     method = GASLoC(inner_steps=1, topology=topology, outer_learning_rate=1, outer_momentum=0)
     dsgd = DSGD(inner_steps=1, topology=topology, order="adapt_then_combine")
     gasloc = run(method, rounds=6)
@@ -162,7 +162,7 @@ def test_i10_with_one_step_and_no_outer_optimizer_it_is_adapt_then_combine(topol
     assert float(gasloc.parameters.std(0).max()) > 1e-4
 
 
-def test_i11_without_an_outer_optimizer_it_is_factored_gossip_with_one_matching() -> None:
+def test_without_an_outer_optimizer_it_is_factored_gossip_with_one_matching() -> None:
     pairs = GASLoC(inner_steps=3, topology="random_pairs", outer_learning_rate=1, outer_momentum=0)
     gossip = FactoredGossip(
         inner_steps=3, mix1="pair", mix2="pair", matchings="shared",

@@ -90,7 +90,7 @@ def test_without_momentum_on_the_complete_graph_it_is_diloco_without_momentum() 
     assert float((one.parameters.mean(0) - two.parameters[0]).abs().max()) > 1e-6
 
 
-def test_i9_one_worker_has_outer_nesterov() -> None:
+def test_one_worker_has_outer_nesterov() -> None:
     method = AcceleratedGASLoC(inner_steps=3, alpha=1, eta=0.7, gamma=0.9)
     one = run(method, workers=1, rounds=20)
     assert distance(one, run(DiLoCo(inner_steps=3), workers=1, rounds=20)) < 2e-14
@@ -98,7 +98,7 @@ def test_i9_one_worker_has_outer_nesterov() -> None:
 
 
 @pytest.mark.parametrize("topology", ["ring", "random_pairs", "one_peer_exponential"])
-def test_i10_without_momentum_and_with_one_step_it_is_adapt_then_combine(topology: str) -> None:
+def test_without_momentum_and_with_one_step_it_is_adapt_then_combine(topology: str) -> None:
     method = AcceleratedGASLoC(inner_steps=1, topology=topology, eta=1, alpha=1, gamma=0)
     one = run(method, training=SGD, rounds=6)
     dsgd = DSGD(inner_steps=1, topology=topology, order="adapt_then_combine")
@@ -106,12 +106,12 @@ def test_i10_without_momentum_and_with_one_step_it_is_adapt_then_combine(topolog
     assert float(one.parameters.std(0).max()) > 1e-4
 
 
-def test_i10_without_momentum_on_the_complete_graph_it_is_local_sgd() -> None:
+def test_without_momentum_on_the_complete_graph_it_is_local_sgd() -> None:
     method = AcceleratedGASLoC(inner_steps=4, topology="complete", eta=1, alpha=1, gamma=0)
     assert distance(run(method), run(LocalSGD(inner_steps=4))) < 1e-14
 
 
-def test_i11_without_momentum_it_is_factored_gossip_with_one_matching() -> None:
+def test_without_momentum_it_is_factored_gossip_with_one_matching() -> None:
     method = AcceleratedGASLoC(inner_steps=3, topology="random_pairs", eta=0.6, alpha=1, gamma=0)
     gossip = FactoredGossip(
         inner_steps=3, mix1="pair", mix2="pair", matchings="shared",

@@ -1,4 +1,4 @@
-"""Identities between methods (I1 to I6, I14), and DiLoCo against a textbook loop.
+"""Identities between methods, their invariants, and DiLoCo against a textbook loop.
 
 All in fp64 on a non-linear loss unless said otherwise.
 """
@@ -33,7 +33,7 @@ def distance(a: SimulationResult, b: SimulationResult) -> float:
     return float((a.parameters - b.parameters).abs().max())
 
 
-def test_i1_both_mixes_global_is_diloco():
+def test_both_mixes_global_is_diloco():
     gossip = run(FactoredGossip(inner_steps=3, mix1="global", mix2="global"), rounds=10)
     diloco = run(DiLoCo(inner_steps=3), rounds=10)
     assert distance(gossip, diloco) < 2e-14
@@ -41,7 +41,7 @@ def test_i1_both_mixes_global_is_diloco():
 
 
 @pytest.mark.parametrize("mix1", ["none", "pair", "global"])
-def test_i2_with_a_global_second_mix_the_first_is_a_no_op(mix1):
+def test_with_a_global_second_mix_the_first_is_a_no_op(mix1):
     gossip = run(FactoredGossip(inner_steps=3, mix1=mix1, mix2="global"))
     diloco = run(DiLoCo(inner_steps=3))
     assert torch.equal(gossip.parameters, diloco.parameters)
@@ -63,7 +63,7 @@ def test_batches_of_unequal_size_are_one_large_batch():
     assert float((found.parameters - joint.parameters[0]).abs().max()) < 1e-14
 
 
-def test_i3_unit_outer_step_is_local_sgd():
+def test_unit_outer_step_is_local_sgd():
     plain = {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
     gossip = run(FactoredGossip(inner_steps=4, mix1="global", mix2="global", **plain))
     diloco = run(DiLoCo(inner_steps=4, **plain))
@@ -102,9 +102,7 @@ CASES += [("global", "pair", "step"), ("pair", "global", "collective")]
 
 
 @pytest.mark.parametrize(("mix1", "mix2", "failure_unit"), CASES)
-def test_i4_i6_the_mean_is_conserved_by_any_mixers_with_and_without_failures(
-    mix1, mix2, failure_unit
-):
+def test_the_mean_is_conserved_by_any_mixers_with_and_without_failures(mix1, mix2, failure_unit):
     workers = 7
     task = PureNoise(50, dtype=torch.float64)
     network = Network(
@@ -126,7 +124,7 @@ def test_i4_i6_the_mean_is_conserved_by_any_mixers_with_and_without_failures(
         assert result.summary["failed_transfers"] > 0
 
 
-def test_i4_in_fp32_and_over_several_segments():
+def test_in_fp32_and_over_several_segments():
     task = PureNoise(20_000)
     result = run(
         FactoredGossip(inner_steps=1, mix1="global", mix2="pair"),
@@ -142,7 +140,7 @@ def test_i4_in_fp32_and_over_several_segments():
     assert (result.parameters.double().mean(0) - expected).abs().max() < 5e-6
 
 
-def test_i5_global_mix1_alone_is_diloco_in_the_mean_only_where_gradients_are_affine():
+def test_global_mix1_alone_is_diloco_in_the_mean_only_where_gradients_are_affine():
     alone = FactoredGossip(inner_steps=4, mix1="global", mix2="none")
     sgd = Training(optimizer="sgd", learning_rate=0.05, schedule="constant", clip_norm=0)
     affine = Quadratic(heterogeneity=1.0, dtype=torch.float64)
@@ -169,14 +167,14 @@ ORDER = [3, 0, 4, 1, 2]
 
 
 @pytest.mark.parametrize(("mix1", "mix2"), [("global", "none"), ("global", "global")])
-def test_i14_permuting_workers_permutes_the_result(mix1, mix2):
+def test_permuting_workers_permutes_the_result(mix1, mix2):
     method = FactoredGossip(inner_steps=3, mix1=mix1, mix2=mix2)
     plain = run(method).parameters
     permuted = run(method, task=Permuted(TinyMLP(dtype=torch.float64), ORDER)).parameters
     assert torch.allclose(permuted, plain[ORDER], rtol=0, atol=1e-12)
 
 
-def test_i14_the_mean_does_not_depend_on_which_worker_has_which_data():
+def test_the_mean_does_not_depend_on_which_worker_has_which_data():
     method = FactoredGossip(inner_steps=3, mix1="pair", mix2="pair")
     sgd = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0)
     task = PureNoise(50, dtype=torch.float64)

@@ -168,7 +168,7 @@ def test_mu2_sgd_is_its_textbook_loop(settings_: Any) -> None:
 
 
 @pytest.mark.parametrize("settings_", [THEORY, CONSTANT])
-def test_i13_one_worker_and_a_minibatch_of_one_is_mu2_sgd(settings_: Any) -> None:
+def test_one_worker_and_a_minibatch_of_one_is_mu2_sgd(settings_: Any) -> None:
     mixvr = run(LocalMixVR(inner_steps=5, alpha=0.2, **settings_), workers=1)
     assert LocalMixVR(inner_steps=5, alpha=0.2).minibatch == 1
     mu2 = run(Mu2SGD(inner_steps=5, **settings_), workers=1)

@@ -1,4 +1,4 @@
-"""NoLoCo against a textbook loop, as FG-DiLoCo (I7), and where its gossip is stable."""
+"""NoLoCo against a textbook loop, as FG-DiLoCo with a lazy pair mix, and where it is stable."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_the_pull_is_what_random_groups_show_of_a_vectors_disagreement(
 
 
 @pytest.mark.parametrize(("workers", "gamma"), [(5, 0.3), (8, 0.7), (5, 1.0)])
-def test_i7_without_momentum_noloco_is_factored_gossip_with_a_lazy_pair_mix(
+def test_without_momentum_noloco_is_factored_gossip_with_a_lazy_pair_mix(
     workers: int, gamma: float
 ) -> None:
     task = TinyMLP(dtype=torch.float64)

@@ -44,9 +44,7 @@ def test_in_one_fragment_without_delay_or_blend_it_is_diloco() -> None:
 
 
 @pytest.mark.parametrize(("fragments", "scheme"), [(1, "balanced"), (3, "balanced"), (2, "layer")])
-def test_i12_decoupled_with_all_learners_and_no_delay_is_streaming(
-    fragments: int, scheme: str
-) -> None:
+def test_decoupled_with_all_learners_and_no_delay_is_streaming(fragments: int, scheme: str) -> None:
     shared = {"inner_steps": 6, "fragments": fragments, "fragmentation": scheme, "due_steps": 0}
     shared |= {"outer_learning_rate": 0.4}
     streaming = run(StreamingDiLoCo(blend=0.0, **shared))

@@ -283,7 +283,7 @@ def test_workers_that_are_killed_in_a_simulation_have_checkpoints_as_in_the_run(
         every.append(prepared.recipe.run.checkpoint_every)
         folder.close()
 
-    monkeypatch.setattr("gossamer.commands.train.train_and_tell", train)
+    monkeypatch.setattr("gossamer.commands.train.train_and_report", train)
     kept = build_recipe({"method": {"name": "diloco"}}, base=Path.cwd())
     for number, without in enumerate(([], [1])):
         _simulate(kept, taped, [], without, run / f"again-{number}", json=False)

@@ -50,7 +50,7 @@ def test_results_are_shown_without_running_anything(
 def test_auto_says_once_which_device_it_took(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.reproduce.findings.carry_out", lambda *given: None)  # hours
+    monkeypatch.setattr("gossamer.reproduce.findings.run_comparison", lambda *given: None)  # hours
     words = ["reproduce", "gasloc/many-steps", "--results", str(tmp_path / "none.jsonl")]
     for more, times in (([], 1), (["--show"], 0), (["--set", "train.device=cpu"], 0)):
         assert cli.run([*words, *more]) == 0

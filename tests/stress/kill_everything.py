@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
 
 from harnesses.kills import Death, Kills, draw_death
 from harnesses.processes import Cluster, Forge, forge_in

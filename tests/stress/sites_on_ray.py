@@ -22,7 +22,7 @@ from pathlib import Path
 
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 PROGRAM = f"'{Path(__file__).resolve()}' --work --method "
 ALONE = f"exec python {PROGRAM}"

@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 SWEEP = [
     "compare", "digits", "--method", "local_mixvr", "--method", "diloco", "--method", "local_sgd",

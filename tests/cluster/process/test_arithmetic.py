@@ -29,7 +29,7 @@ def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ended() ->
         ended.set()
 
     async def scenario(process: Any) -> None:
-        caller = asyncio.create_task(Process._beside(process, work))
+        caller = asyncio.create_task(Process._compute_in_thread(process, work))
         await asyncio.to_thread(begun.wait, PATIENCE_S)
         for _ in range(3):  # also where it is cancelled again while it waits
             caller.cancel()
@@ -39,9 +39,9 @@ def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ended() ->
         with pytest.raises(asyncio.CancelledError):
             await caller
         assert ended.is_set()
-        assert await Process._beside(process, lambda: 7) == 7
+        assert await Process._compute_in_thread(process, lambda: 7) == 7
         with pytest.raises(ZeroDivisionError):
-            await Process._beside(process, lambda: 1 // 0)
+            await Process._compute_in_thread(process, lambda: 1 // 0)
 
     with ThreadPoolExecutor(1) as thread:
         asyncio.run(scenario(SimpleNamespace(_arithmetic=thread, progress=ProcessProgress())))

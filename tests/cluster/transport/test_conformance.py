@@ -45,7 +45,7 @@ WORLDS = (
     "simulated with latency",
     "loopback",
     "loopback with TLS",
-    "namespaces with TLS",
+    pytest.param("namespaces with TLS", marks=pytest.mark.processes),
 )
 
 

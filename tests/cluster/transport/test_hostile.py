@@ -32,6 +32,7 @@ from gossamer.comm import traffic
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError, LinkFailed, TimedOut
 from gossamer.testing.harness import PATIENCE_S, numbers
+from gossamer.utils.tensors import raw_bytes
 from harnesses.transports import RUN, connected, run
 
 LIMITS = Limits(
@@ -96,7 +97,7 @@ def header(**changes: Any) -> Header:
 
 def frames(of: Header | None = None, payload: Tensor = PAYLOAD) -> list[bytes]:
     """A whole message."""
-    raw = wire.raw_bytes(payload).numpy().tobytes()
+    raw = raw_bytes(payload).numpy().tobytes()
     return [wire.pack_header(of or header()), raw, wire.pack_trailer(zlib.crc32(raw))]
 
 

@@ -18,6 +18,7 @@ from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import LinkFailed
 from gossamer.testing.harness import payloads, same_bits
+from gossamer.utils.tensors import raw_bytes
 
 HEADER = Header(
     run_id="run",
@@ -195,12 +196,12 @@ def fp8() -> list[torch.Tensor]:
 )
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 8, 1000])
 def test_chunks_make_up_the_payload(payload: torch.Tensor, chunk_bytes: int) -> None:
-    raw = wire.raw_bytes(payload)
+    raw = raw_bytes(payload)
     assert raw.numel() == payload.numel() * payload.dtype.itemsize
     if payload.numel():
         assert raw.data_ptr() == payload.data_ptr()  # no copy
     received = torch.empty(payload.shape, dtype=payload.dtype)
-    target = wire.raw_bytes(received).numpy()
+    target = raw_bytes(received).numpy()
     for start in range(0, raw.numel(), chunk_bytes):
         chunk = wire.chunk_of(raw, start, min(start + chunk_bytes, raw.numel()))
         target[start : start + len(chunk)] = list(chunk)
@@ -209,7 +210,7 @@ def test_chunks_make_up_the_payload(payload: torch.Tensor, chunk_bytes: int) -> 
 
 def test_a_view_that_is_not_contiguous_is_sent_as_its_values() -> None:
     matrix = torch.arange(6.0).reshape(2, 3).T
-    raw = wire.raw_bytes(matrix)
+    raw = raw_bytes(matrix)
     assert raw.numpy().tobytes() == matrix.contiguous().numpy().tobytes()
 
 
@@ -227,7 +228,7 @@ def test_a_value_that_is_not_finite_is_found_wherever_chunks_end(
     values[place] = float(kind)
     bad = values.to(dtype)
     for payload, finite in ((good, True), (bad, False)):
-        raw = wire.raw_bytes(payload)
+        raw = raw_bytes(payload)
         verdicts = [
             wire.is_finite_chunk(raw, start, min(start + piece, raw.numel()), dtype)
             for start in range(0, raw.numel(), piece)
@@ -236,9 +237,9 @@ def test_a_value_that_is_not_finite_is_found_wherever_chunks_end(
 
 
 def test_integers_and_large_sums_are_finite() -> None:
-    ints = wire.raw_bytes(torch.full((4,), -1, dtype=torch.int32))
+    ints = raw_bytes(torch.full((4,), -1, dtype=torch.int32))
     assert wire.is_finite_chunk(ints, 0, 16, torch.int32)
-    large = wire.raw_bytes(torch.full((64,), torch.finfo(torch.float32).max))
+    large = raw_bytes(torch.full((64,), torch.finfo(torch.float32).max))
     assert wire.is_finite_chunk(large, 0, 256, torch.float32)
 
 
