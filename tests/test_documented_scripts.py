@@ -67,6 +67,7 @@ def calls_of(script: str, bin_folder: Path, **variables: str) -> list[list[str]]
     return sorted(calls)
 
 
+@pytest.mark.processes
 def test_the_slurm_script_restarts_a_killed_worker_and_waits_for_the_coordinator(
     bin_folder: Path,
 ) -> None:
@@ -78,6 +79,7 @@ def test_the_slurm_script_restarts_a_killed_worker_and_waits_for_the_coordinator
     assert all(call[call.index("--join") + 1] == "node1:7700" for call in calls[1:])
 
 
+@pytest.mark.processes
 def test_the_kubernetes_jobs_start_a_coordinator_and_its_workers(bin_folder: Path) -> None:
     arguments = re.findall(r"^ +args:\n +- (.*?)^ +volumeMounts", PAGE, re.MULTILINE | re.DOTALL)
     (bin_folder.parent / "done").touch()

@@ -38,6 +38,7 @@ def make(folder: Path, target: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("old", "offline", "said"),
     [
@@ -56,6 +57,7 @@ def test_making_the_environment_says_what_is_next(
     assert (tmp_path / ".venv" / ".made").exists() == (done.returncode == 0)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("targets", "installed"),
     [

@@ -35,6 +35,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = gossamer.Dilocco
 
 
+@pytest.mark.processes
 def test_help_and_usage_errors_do_not_wait_for_torch() -> None:
     code = "import sys, gossamer.cli; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -148,6 +148,7 @@ def test_quantities_are_written_so_that_they_are_read_alike(value: float) -> Non
     assert parse_rate(write_rate(value)) == value
 
 
+@pytest.mark.processes
 def test_the_shell_completes_recipes(tmp_path: Path) -> None:
     asked = {"_GOSSAMER_COMPLETE": "complete_bash", "COMP_CWORD": "2"}
     done = subprocess.run(

@@ -159,6 +159,7 @@ def test_a_finished_run_goes_on_as_a_longer_one(gossamer: Gossamer, folder: Path
     assert (shorter.code, "nothing is left to do" in shorter.error_line) == (2, True)
 
 
+@pytest.mark.processes
 def test_a_run_in_another_process_is_the_same_run(gossamer: Gossamer, folder: Path) -> None:
     asked = ["--seeds", "2", "--set", "run.threads=1", "--out", "c", "--json"]
     alone = gossamer("compare", "recipe.toml", *asked)

@@ -58,6 +58,7 @@ def test_under_nohup_a_closed_terminal_stops_nothing() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
+@pytest.mark.processes
 def test_ctrl_c_does_not_end_a_process_that_is_still_starting() -> None:
     """The one that starts it decides what becomes of its work."""
     process = multiprocessing.get_context("spawn").Process(target=leave_signals_to_parent)
@@ -123,6 +124,7 @@ main(["methods", "no-such-method"])
 """
 
 
+@pytest.mark.processes
 def test_ctrl_c_while_a_command_ends_changes_neither_its_code_nor_its_output() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", ENDS_SLOWLY],

@@ -21,6 +21,7 @@ def keeper(folder: Path, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("kill -TERM $$", -15)])
 def test_it_ends_as_its_program_does(tmp_path: Path, script: str, code: int) -> None:
     with keeper(tmp_path, "sh", "-c", f"pwd; {script}") as process:
@@ -28,6 +29,7 @@ def test_it_ends_as_its_program_does(tmp_path: Path, script: str, code: int) -> 
     assert (process.returncode, told) == (code, f"{tmp_path}\n")
 
 
+@pytest.mark.processes
 def test_a_program_that_is_not_there_is_refused(tmp_path: Path) -> None:
     with keeper(tmp_path, "torchrn") as process:
         _, words = process.communicate(timeout=PATIENCE_S)
@@ -35,6 +37,7 @@ def test_a_program_that_is_not_there_is_refused(tmp_path: Path) -> None:
     assert words.startswith("error: cannot start 'torchrn' in") and "No such file" in words
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("how", ["its launcher hangs up", "the program is killed"])
 def test_nothing_of_a_program_stays(tmp_path: Path, how: str) -> None:
     script = LAUNCHER + ("kill -KILL $$" if how == "the program is killed" else "wait")

@@ -335,6 +335,7 @@ def supervise(
     return supervisor, starter, told
 
 
+@pytest.mark.processes
 async def test_a_process_that_hangs_does_not_keep_a_run_from_ending(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -366,6 +367,7 @@ def test_a_worker_whose_step_hangs_ends_without_its_thread(monkeypatch: pytest.M
         run_process(process, "", tied=False, json=False)
 
 
+@pytest.mark.processes
 async def test_who_dies_is_started_again_until_it_has_finished() -> None:
     supervisor, starter, told = supervise({0: [0], 1: [-9, 3, 0]})
     await supervisor.run()
@@ -380,6 +382,7 @@ async def test_who_dies_is_started_again_until_it_has_finished() -> None:
     )
 
 
+@pytest.mark.processes
 async def test_restarts_are_bounded() -> None:
     supervisor, starter, told = supervise({0: [0], 1: [3, 3, 3]}, restarts=2)
     await supervisor.run()
@@ -388,6 +391,7 @@ async def test_restarts_are_bounded() -> None:
     assert supervisor.workers[1].state == "given up"
 
 
+@pytest.mark.processes
 async def test_who_is_refused_is_not_started_again_and_ends_the_others() -> None:
     supervisor, starter, _ = supervise({0: [None], 1: [2]})
     with pytest.raises(ConfigError, match=r"^worker 1: last words$"):
@@ -395,6 +399,7 @@ async def test_who_is_refused_is_not_started_again_and_ends_the_others() -> None
     assert sorted(starter.started) == [0, 1]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("stops", "late"), [(True, []), (False, [0, 1])])
 async def test_stopping_asks_first_and_kills_who_is_late(stops: bool, late: list[int]) -> None:
     supervisor, starter, _ = supervise({0: [None], 1: [None]}, stops=stops)
@@ -406,6 +411,7 @@ async def test_stopping_asks_first_and_kills_who_is_late(stops: bool, late: list
     assert sorted(starter.started) == [0, 1]
 
 
+@pytest.mark.processes
 async def test_who_is_being_started_when_all_are_stopped_is_stopped_too() -> None:
     supervisor, starter, _ = supervise({0: [None]})
     begins, is_there, start = asyncio.Event(), asyncio.Event(), starter.start

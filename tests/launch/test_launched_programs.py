@@ -134,6 +134,7 @@ def test_each_mistake_is_named_and_leaves_nothing(
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.processes
 def test_programs_that_die_leave_no_advice_that_cannot_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

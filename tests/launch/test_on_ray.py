@@ -51,6 +51,7 @@ def launched(
         launcher.wait()
 
 
+@pytest.mark.processes
 def test_a_recipes_workers_are_placed(tmp_path: Path, environment: dict[str, str]) -> None:
     (tmp_path / "r.toml").write_text(RECIPE, encoding="utf-8")
     with launched(tmp_path, environment, "r.toml", "--workers", "1"):
@@ -61,6 +62,7 @@ def test_a_recipes_workers_are_placed(tmp_path: Path, environment: dict[str, str
     assert re.fullmatch(r"process \d+ on 127.0.0.\d", event["place"])
 
 
+@pytest.mark.processes
 def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
     tmp_path: Path, environment: dict[str, str]
 ) -> None:
@@ -81,6 +83,7 @@ def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
     assert len(models) == 3 and len(set(models)) == 1
 
 
+@pytest.mark.processes
 def test_the_runs_of_a_lost_node_start_again(tmp_path: Path, environment: dict[str, str]) -> None:
     """All come back with the bits of runs on this machine; two nodes are left by now."""
     (tmp_path / "r.toml").write_text(RECIPE, encoding="utf-8")

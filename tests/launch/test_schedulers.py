@@ -23,6 +23,7 @@ def examples(language: str) -> list[str]:
     return found
 
 
+@pytest.mark.processes
 def test_shell_scripts_parse() -> None:
     for script in examples("bash"):
         check = subprocess.run(

@@ -206,6 +206,7 @@ print(s["trace_hash"], s["parameters_sha256"])
 """
 
 
+@pytest.mark.processes
 def test_same_seed_same_bits_in_another_process_and_under_another_hash_seed(capsys):
     other = "1" if os.environ.get("PYTHONHASHSEED") == "77" else "77"
     there = subprocess.run(

@@ -32,6 +32,7 @@ from gossamer.training.settings import Training
 TESTS = Path(__file__).parents[1]
 
 
+@pytest.mark.processes
 def test_everything_that_trains_on_another_device() -> None:
     """In a process of its own, as a device cannot be taken back; see `on_toy_device.py`."""
     command = [

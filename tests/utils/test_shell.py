@@ -45,6 +45,7 @@ def pasted(command: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.processes
 def test_a_new_shell_runs_this_installation(
     installed: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -64,6 +65,7 @@ def test_a_removed_working_directory_is_no_obstacle(installed: Path, tmp_path: P
     assert shell.gossamer_command("demo") == f"'{installed}/gossamer' demo"
 
 
+@pytest.mark.processes
 def test_a_script_elsewhere_is_the_one_that_was_started(
     installed: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,6 +74,7 @@ def test_a_script_elsewhere_is_the_one_that_was_started(
     assert pasted(shell.gossamer_command("doctor")) == ["user", "doctor"]
 
 
+@pytest.mark.processes
 def test_without_a_script_the_interpreter_runs_the_module(installed: Path) -> None:
     (installed / "gossamer").unlink()
     assert pasted(shell.gossamer_command("doctor")) == ["my venv", "-m", "gossamer", "doctor"]
@@ -85,6 +88,7 @@ def extras() -> dict[str, list[str]]:
     return {n: [p for q in packages for p in inner.get(q, [q])] for n, packages in found.items()}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("extra", "packages"), extras().items())
 def test_pip_is_given_the_packages_of_an_extra(
     installed: Path, extra: str, packages: list[str]
@@ -92,6 +96,7 @@ def test_pip_is_given_the_packages_of_an_extra(
     assert pasted(shell.install_command(extra)) == ["my venv", "-m", "pip", "install", *packages]
 
 
+@pytest.mark.processes
 def test_the_sources_of_a_clone_install_their_extras(
     installed: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("statement", "version"),
     [(1, 1), (2, 1), (3, 1), (4, 1), (9, 2)],
@@ -80,6 +81,7 @@ for version in range(1, 10_000):
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("begun", [1, 4, 7])
 def test_a_process_killed_at_any_moment_loses_nothing_that_was_saved(
     tmp_path: Path, begun: int

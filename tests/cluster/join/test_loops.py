@@ -50,6 +50,7 @@ def start_and_kill(address: str, folder: Path, ways: Sequence[str]) -> list[Base
     return started
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("ways", [("trainer", "trainer"), ("loop", "accelerate", "fabric")])
 def test_a_loop_trains_a_model_that_transformers_loads(
     tmp_path: Path,
@@ -74,6 +75,7 @@ def test_a_loop_trains_a_model_that_transformers_loads(
     assert "training" in table and (tmp_path / "out/report.html").is_file()
 
 
+@pytest.mark.processes
 def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     """It stops with the run, and its losses are the run's."""
     log, method = tmp_path / "log.txt", gm.DiLoCo(inner_steps=4)
@@ -89,6 +91,7 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     assert rounds[-1]["totals"]["samples"] == 12 * 4
 
 
+@pytest.mark.processes
 def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> None:
     logs = [tmp_path / f"{place}.txt" for place in range(3)]
     method = build_method("factored_gossip", {"inner_steps": 4})
@@ -109,6 +112,7 @@ def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> No
         assert held == pytest.approx(final.double().sum().item(), rel=1e-12)
 
 
+@pytest.mark.processes
 def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
     """Its program ends, and another has the place. It does the rest of the run on other batches."""
     log, later, method = tmp_path / "log.txt", tmp_path / "later.txt", gm.DiLoCo(inner_steps=4)
@@ -124,6 +128,7 @@ def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
     assert found_in(log, first_batch) != found_in(later, first_batch)
 
 
+@pytest.mark.processes
 def test_a_callback_that_comes_too_late_to_set_the_steps_is_refused(tmp_path: Path) -> None:
     log = tmp_path / "log.txt"
     process = fork(run_trainer, "127.0.0.1:1", tmp_path, False, True, log=log)

@@ -46,6 +46,7 @@ def running_sites(**options: Any) -> Iterator[Iterator[Line]]:
                 os.killpg(group, signal.SIGKILL)
 
 
+@pytest.mark.processes
 def test_sites_do_what_single_processes_do(tmp_path: Path) -> None:
     """Of another size and strategy each, with all methods one after the other."""
 
@@ -82,6 +83,7 @@ def test_sites_do_what_single_processes_do(tmp_path: Path) -> None:
                 assert line["summary"]["train_loss"] == pytest.approx(run.summary["train_loss"])
 
 
+@pytest.mark.processes
 def test_a_site_that_is_killed_comes_back_with_the_others_state(tmp_path: Path) -> None:
     """Either rank of a sharded site, and then the process that was its donor, moments included."""
     method = gm.DiLoCo(inner_steps=20)
@@ -113,6 +115,7 @@ def test_a_site_that_is_killed_comes_back_with_the_others_state(tmp_path: Path) 
     assert all(line["parameters"] == results[0]["parameters"] for line in results)
 
 
+@pytest.mark.processes
 def test_the_processes_of_a_site_do_everything_together(tmp_path: Path) -> None:
     """See `site_checks`: all in one pair of processes, as each would import for seconds."""
     with ExitStack() as stack:
@@ -129,6 +132,7 @@ def test_the_processes_of_a_site_do_everything_together(tmp_path: Path) -> None:
     assert sorted(done) == sorted((name, rank) for name in checks for rank in range(2))
 
 
+@pytest.mark.processes
 def test_the_how_to_leads_from_a_script_to_two_sites(tmp_path: Path) -> None:
     """With the page's changes; rounds are shorter here."""
     page = (Path(__file__).parents[3] / "docs/how-to/real-models.md").read_text("utf-8")

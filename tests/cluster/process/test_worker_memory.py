@@ -48,6 +48,7 @@ def kept_bytes(mode: str) -> int:
     return int(told["kept"])
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="speaks of glibc")
 def test_what_is_freed_goes_back_to_the_system() -> None:
     assert kept_bytes("no") > 50e6, "or there is nothing to mend"

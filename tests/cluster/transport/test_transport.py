@@ -250,6 +250,7 @@ async def test_control_messages_do_not_wait_behind_payload() -> None:
         assert not any(transfer.is_done for transfer in transfers)
 
 
+@pytest.mark.processes
 async def test_processes_that_are_forked_meanwhile_live() -> None:
     """A data loader forks its own in the middle of a run."""
 
