@@ -134,6 +134,7 @@ def test_both_forms_of_simulate_take_the_same_arguments() -> None:
         for function in (gm.simulate, simulator.simulate)
     )
     assert public.pop("out") is None and inner.pop("cuts_averages")  # for plans alone
+    assert inner.pop("founding") is None  # for recipes alone
     assert public == inner
 
 

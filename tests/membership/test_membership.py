@@ -46,10 +46,14 @@ class Rig:
         *,
         num_rounds: int = 1000,
         num_syncers: int = 0,
+        deadline_s: float = DEADLINE_S,
+        keepalive_s: float = KEEPALIVE_S,
         takes_newcomers: bool = False,
         **founding: Any,
     ) -> None:
-        settings = RunSettings(deadline_s=DEADLINE_S, founding=FoundingSettings(**founding))
+        settings = RunSettings(
+            deadline_s=deadline_s, keepalive_s=keepalive_s, founding=FoundingSettings(**founding)
+        )
         self.plan = RunSpec(num_workers, num_rounds, settings, num_syncers, takes_newcomers)
         self.now = 50.0
         self.members = Membership(self.plan, RUN, now_s=self.now)
@@ -609,7 +613,7 @@ def test_one_that_cannot_report_while_it_is_busy_is_there_as_long_as_its_connect
 
 
 def test_the_first_step_on_a_state_has_an_allowance_of_its_own() -> None:
-    rig = begun(3, first_step_s=10 * DEADLINE_S)
+    rig = begun(3, first_step=10 * DEADLINE_S)
     pass_busy_time(rig, 10 * DEADLINE_S - 1, None, starting=True)
     assert phases(rig) == ["running"] * 3
     pass_busy_time(rig, 2, None, starting=True)
@@ -619,7 +623,7 @@ def test_the_first_step_on_a_state_has_an_allowance_of_its_own() -> None:
 
 def test_one_that_waits_for_others_is_not_in_its_first_step() -> None:
     """All wait for each other, as where a start cannot be shared."""
-    rig = begun(2, first_step_s=10 * DEADLINE_S)
+    rig = begun(2, first_step=10 * DEADLINE_S)
     pass_busy_time(rig, 2 * DEADLINE_S + 2, None, starting=True, waiting=True)
     assert sorted(phases(rig)) == ["lost", "running"]
 
