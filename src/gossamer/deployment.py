@@ -49,9 +49,9 @@ def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
     """Return the rate at which a process sends, in bytes/s, and the delay that it adds.
 
     Args:
-        rate: what its real line carries, where its owner has said so; None: as fast as it goes.
+        rate: the rate of its real link, if the user gave one; None: unlimited.
 
-    Raises `ConfigError` for a rate that is none.
+    Raises `ConfigError` for an invalid rate.
     """
     network, known = recipe.network, known_rate(rate)
     if not recipe.run.play:
@@ -60,7 +60,7 @@ def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
 
 
 def _about_task(recipe: Recipe) -> dict[str, Any]:
-    """The task's settings; files of one's own by their content, as they may lie elsewhere."""
+    """Return the task's settings, with digests for the user's files, whose paths may differ."""
     about = recipe.task.model_dump(mode="json")
     for name, paths in recipe.task.files().items():
         about[name] = digest_of_files(paths)
@@ -82,7 +82,7 @@ def coordinator_of(
         configuration: the job's, which every worker's must equal.
         store: the SQLite file of the run.
         listen: HOST:PORT; None: the recipe's.
-        run_id: of a run to go on with from its workers' checkpoints.
+        run_id: of a run to resume from its workers' checkpoints.
         begin_again: with a new run, whatever the store or the workers hold.
     """
     cluster = recipe.cluster
@@ -102,7 +102,7 @@ def coordinator_of(
 
 
 def credentials_of(folder: Path | str | None, name: str) -> Credentials | None:
-    """The certificate of `name` in a folder made by `gossamer certs`; None where there is none.
+    """Return the certificate of `name` in a folder of `gossamer certs`; None without a folder.
 
     Raises `ConfigError`.
     """
