@@ -233,7 +233,7 @@ class Child:
         """
         program.log.parent.mkdir(parents=True, exist_ok=True)
         with program.log.open("ab") as file:
-            offset = file.emit()
+            offset = file.tell()
             child = await asyncio.create_subprocess_exec(
                 *program.command(host),
                 stdin=asyncio.subprocess.PIPE,
