@@ -282,7 +282,7 @@ def test_what_a_process_has_done_counts_when_another_follows_it_and_in_the_next_
 class FakeProcess:
     """A process that ends when the test says so, or when it is stopped or killed."""
 
-    place = "nowhere"
+    host = "nowhere"
 
     def __init__(self, code: int | None, *, stops: bool = True) -> None:
         self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -464,6 +464,7 @@ class OwnScript(Script):
     is_own = True
 
 
+@pytest.mark.processes
 async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Path) -> None:
     told: Told = []
 
@@ -477,6 +478,7 @@ async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Pat
     assert (tmp_path / "worker-004" / "log.txt").read_text() == "oh no\n"
 
 
+@pytest.mark.processes
 async def test_the_log_of_a_killed_process_is_not_given_as_the_cause(tmp_path: Path) -> None:
     text = "import os; os.write(2, b'loading data'); os.kill(os.getpid(), 9)"
     process = await start_here(lambda worker: Script(tmp_path / "log", text), 0, lambda *_: None)
@@ -485,6 +487,7 @@ async def test_the_log_of_a_killed_process_is_not_given_as_the_cause(tmp_path: P
     assert process.last_words() == ""
 
 
+@pytest.mark.processes
 async def test_all_that_a_users_program_says_is_told_as_a_terminal_shows_it(tmp_path: Path) -> None:
     told: Told = []
     says = r"""
