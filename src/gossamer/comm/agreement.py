@@ -3,7 +3,14 @@
 An average that all adopt is handed out in parts, each by its owner. A worker votes for it with a
 digest of the parts that it holds. Attempts after the first vote with one digest for each owner, so
 that an owner that hands out different parts can be told from a receiver that spoils them. A vote
-against the result names the workers whose messages were invalid.
+against the result names the workers whose messages were invalid (shape, type, NaN, a round that
+cannot have begun).
+
+Without the vote one faulty host could let the replicas drift apart unnoticed. The digest takes one
+pass over the result (30 ms for 400 MB). A malformed vote does not count, unless it should have
+carried a flag. A worker has to leave if it has spoilt three attempts at an average, or alone has
+voted against thirty. It ends itself if it notices that; as it may not, the others report it
+(`Context.blame`).
 """
 
 from __future__ import annotations
@@ -40,7 +47,7 @@ _RAISED = 0xA5A5_5A5A_C3C3_3C3C  # a `Flag` that is set: no damage is likely to 
 
 @dataclass
 class Flag:
-    """A bit that goes with the votes: after an average it is set on all, if it was on one."""
+    """A bit that is sent with the votes: after an average all have it set, if any worker had."""
 
     is_set: bool
 
@@ -110,14 +117,14 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
 
     Args:
         what: the average that they vote on.
-        ballots: by worker, in order; None: not heard.
+        ballots: by worker, in order; None: not received.
         flag: this worker's; set if the result holds and any vote has it set.
 
     Raises `ResultsDiffer` where all have a result, and not the same; `WorkerFaulty` where a vote
-    tells of invalid messages; and `ResultVetoed` where all are heard and only one has no result.
+    reports invalid messages; and `ResultVetoed` where all have voted and only one has no result.
     """
-    heard = {worker: ballot for worker, ballot in ballots.items() if ballot is not None}
-    votes = {worker: tuple(ballot.tolist()) for worker, ballot in heard.items()}
+    received = {worker: ballot for worker, ballot in ballots.items() if ballot is not None}
+    votes = {worker: tuple(ballot.tolist()) for worker, ballot in received.items()}
     flags = set[int]()
     if flag is not None:
         flags = {vote[-1] for vote in votes.values()}
@@ -137,7 +144,7 @@ def check_votes(what: str, ballots: Mapping[int, Tensor | None], flag: Flag | No
 def _check_complaints(
     what: str, workers: Sequence[int], votes: Mapping[int, tuple[int, ...]]
 ) -> None:
-    """Raise `WorkerFaulty` if votes tell of invalid messages.
+    """Raise `WorkerFaulty` if votes report invalid messages.
 
     It names the workers that most others complain of. If there are none, it names those that most
     complaints are about or from, as a receiver may be at fault too.
@@ -181,7 +188,7 @@ class Disputes:
         self.malformed: set[int] = set()  # membership tests only
 
     async def count(self, ctx: Context, round_: Round, error: CollectiveFailed) -> None:
-        """Take note of a failed attempt with the members of `round_`.
+        """Count a failed attempt with the members of `round_`.
 
         When faulty workers have spoilt too many, they raise the error. The others blame them, and
         wait for a deadline or until one has left. Where all are blamed, the coordinator chooses.
@@ -228,8 +235,8 @@ def who_differs(votes: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
 
 def _agree_without(votes: Mapping[int, tuple[int, ...]], left_out: int) -> bool:
     """Return whether all workers but one agree on all parts but its own."""
-    place = list(votes).index(left_out)
+    position = list(votes).index(left_out)
     others = [vote for worker, vote in votes.items() if worker != left_out]
     if len(others[0]) == len(votes):  # a digest for each owner
-        others = [vote[:place] + vote[place + 1 :] for vote in others]
+        others = [vote[:position] + vote[position + 1 :] for vote in others]
     return len(set(others)) == 1

@@ -1,7 +1,8 @@
 """Agreement on a model's buffers, such as the running statistics of batch normalisation.
 
 Float buffers are averaged with the parameters and never reach an outer optimizer; integer ones
-(counters) take the maximum. Models without buffers send nothing.
+(counters) take the maximum. Buffers outside the state dict, and those with infinite values
+(attention masks), stay as the module has them. Models without buffers send nothing.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int])
 
 
 async def synchronise_buffers_in_pairs(ctx: Context, round_: Round) -> None:
-    """Agree on buffers with one random peer: for methods in which no larger group meets."""
+    """Synchronise buffers with one random peer, for methods that have no larger groups."""
     replica = ctx.replica
     if replica.buffers.numel() or replica.counters.numel():
         pairs = random_matching(ctx.seed, round_.index, round_.members.workers, "buffers")

@@ -1,4 +1,9 @@
-"""Checks on tensors that peers have sent, before anything is computed with them."""
+"""Checks on tensors that peers have sent, before anything is computed with them.
+
+A tensor of the wrong shape or dtype, or with values that are not finite, counts as lost. With
+`norm_ratio_max` norms are compared too: averages scale down a contribution that is too long, and
+pairs and neighbours refuse it.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +49,10 @@ def check_alike(payload: Tensor, like: Tensor) -> None:
 
 
 def checked(payload: Tensor, like: Tensor) -> Tensor:
-    """Return a peer's payload. Raises `PayloadCorrupt` unless it is like `like`, and finite.
+    """Return a peer's payload. Raises `PayloadCorrupt` unless it is finite and matches `like`.
 
     Torch would broadcast another shape and convert another dtype, and one value that is not finite
-    makes every mean so that it is in. The sender's word is not enough: it may be the one at fault.
+    spoils every mean that includes it. The sender's own check is not enough, as it may be faulty.
     """
     check_alike(payload, like)
     if not is_finite(payload):
@@ -93,7 +98,7 @@ def check_norms(mine: Tensor, theirs: Tensor, ratio_max: float | None) -> None:
 def clipped(
     vectors: Sequence[Tensor], ratio_max: float | None, *, usual: float = 0.0
 ) -> list[Tensor]:
-    """Return the vectors, those scaled down that are longer than `ratio_max` times the median.
+    """Return the vectors, each scaled down to at most `ratio_max` times the median norm.
 
     Of an even number the lower median counts, so that of two the shorter one does. None: no bound.
 

@@ -1,12 +1,15 @@
 """Encoding of vectors for the network: as they are, or by a codec.
 
-Methods know nothing of it. A context has the `Encoding` that their settings ask for, and the
+Methods never call a codec. A context has the `Encoding` that their settings ask for, and the
 averages and mixes of `comm` look there.
 
 Averages that all members adopt (`comm.collectives`) use what a payload decodes to, at its sender
 too, so that all hold the same bits. Mixes of which each worker keeps its own result (pairs,
 neighbours, meetings) move by differences of decoded values: what one end of an edge adds the other
 takes away, so the sum stays what it was, and what a codec cannot hold stays with its worker.
+
+Error feedback is on by default only with `topk`, which would otherwise never send small values. The
+other codecs lose little, and a residual takes another vector of memory.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
-_UNSETTLED = ".unsettled"  # what a letter has lost of which nobody knows yet whether it was merged
+_UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +54,7 @@ class Coding:
     since: Tensor | None = None
 
     def of(self, values: Tensor) -> EncodedVector:
-        """`values` [n] under this coding; a view of them."""
+        """Return a view of `values` [n] together with this coding."""
         if self.codec == PLAIN:
             return EncodedVector(values, values, None, ())
         source = values if self.residual is None else values + self.residual
@@ -73,7 +76,7 @@ def start_of(codec: str, *agreed: Tensor) -> Tensor | None:
 
 
 def own_coding(coding: Coding) -> Coding:
-    """Return the coding that a method has passed itself, and tell its author that it need not."""
+    """Return the coding that a method has passed itself, with a notice that it need not."""
     tell("coding= is no longer needed: averages and mixes apply the method's `codec` themselves")
     return coding
 
@@ -100,9 +103,9 @@ class Encoding:
         return self.codec == self.codec_down == PLAIN
 
     def coding(self, name: str, values: Tensor, *, parts: int = 1, feedback: bool = True) -> Coding:
-        """Return how `values`, the vector of this `name`, go into an average that all adopt.
+        """Return the coding of `values`, the vector of this `name`, in an average that all adopt.
 
-        Without `feedback` nothing is added of what its payloads have lost before.
+        Without `feedback` the encoding errors of its earlier payloads are not added.
         """
         if self.residuals is None or not feedback:
             return Coding(self.codec, parts)
@@ -113,14 +116,15 @@ class Encoding:
     def posted(self, name: str, values: Tensor) -> Tensor:
         """Return the payload of a letter with `values`, the vector of this `name`.
 
-        With error feedback it has what letters before have lost, as far as `settle` knows of it.
+        With error feedback it includes the errors of earlier letters that `settle` has confirmed.
         """
         if self.codec == PLAIN:
             return values
         written = self.coding(name, values).of(values)
         payload = written.encode(written.source)
         if self.residuals is not None:
-            lost, unsettled = written.source - written.decode(payload), name + _UNSETTLED
+            lost = written.source - written.decode(payload)
+            unsettled = name + _UNSETTLED
             # After a letter without an answer nobody can tell which of the two will be merged.
             self.residuals[unsettled] = lost.zero_() if unsettled in self.residuals else lost
         return payload
@@ -135,7 +139,7 @@ class Encoding:
 
 @dataclass(frozen=True, slots=True)
 class Averaged:
-    """An average that was made here.
+    """The average of a chunk that this worker owns.
 
     Args:
         payload: as it is sent. Where nothing is encoded it lies in the vector that was averaged.
@@ -150,7 +154,7 @@ class Averaged:
 
 @dataclass(slots=True, eq=False)  # not frozen: an average of M workers makes M^2 of them
 class EncodedVector:
-    """A part of a vector, and how it is written.
+    """A part of a vector, with the codecs that encode it.
 
     Args:
         values: [n], overwritten by `take`.
@@ -165,7 +169,7 @@ class EncodedVector:
     pieces: tuple[_Piece, ...]
 
     def split(self, count: int) -> list[EncodedVector]:
-        """`count` parts, as even as possible; views."""
+        """Split the vector into `count` views whose lengths are as even as possible."""
         views = self.values.tensor_split(count)
         if not self.pieces:
             return [EncodedVector(view, view, None, ()) for view in views]
@@ -175,16 +179,16 @@ class EncodedVector:
                 self.values[start:end],
                 self.source[start:end],
                 None if self.residual is None else self.residual[start:end],
-                _cut(self.pieces, start, end),
+                _pieces_within(self.pieces, start, end),
             )
             for start, end in spans
         ]
 
     def encode(self, values: Tensor) -> Tensor:
-        """`values` [n] as they are written here. Raises `EncodingError` where they cannot be."""
+        """Return the payload of `values` [n]. Raises `EncodingError` if a codec cannot hold one."""
         if not self.pieces:
             return values
-        parts = _cut_to(values, [size for size, _ in self.pieces])
+        parts = _split_to(values, [size for size, _ in self.pieces])
         pairs = zip(parts, self.pieces, strict=True)
         payloads = [_encoded(part, codec) for part, (_, codec) in pairs]
         return payloads[0] if len(payloads) == 1 else torch.cat(payloads)
@@ -206,8 +210,8 @@ class EncodedVector:
         if payload.is_meta:  # nothing to decode, and torch works out shapes at length
             return self.values
         values = torch.empty_like(self.values) if into is None else into
-        outs = _cut_to(values, [size for size, _ in self.pieces])
-        parts = zip(_cut_to(payload, sizes), outs, self.pieces, strict=True)
+        outs = _split_to(values, [size for size, _ in self.pieces])
+        parts = zip(_split_to(payload, sizes), outs, self.pieces, strict=True)
         try:
             for part, out, (_, codec) in parts:
                 _decode(part, out, codec)
@@ -241,7 +245,8 @@ class EncodedVector:
         if weights is None or len(set(weights)) == 1:
             mean = mean_of(sources, out=self.values if self.residual is None else None)
         else:
-            parts, mean = sum(weights) / weights[own], weighted_average(sources, weights)
+            parts = sum(weights) / weights[own]
+            mean = weighted_average(sources, weights)
         if not self.pieces:
             if mean is not self.values:
                 self.take(mean)
@@ -261,17 +266,17 @@ class EncodedVector:
             torch.sub(averaged.exact, self.values, out=self.residual).mul_(averaged.parts)
 
     def onto(self, place: Tensor) -> EncodedVector:
-        """The same with its values in `place` [n], which is written to instead of them."""
+        """Copy the values to `place` [n], and return a vector that writes there instead."""
         place.copy_(self.values)
         return replace(self, values=place)
 
     def write_to(self, parts: Sequence[EncodedVector]) -> None:
-        """Give these parts what has become of the copies that `joined` made of them."""
+        """Copy values and residual back to the parts that `joined` has concatenated."""
         sizes = [part.values.numel() for part in parts]
-        for part, values in zip(parts, _cut_to(self.values, sizes), strict=True):
+        for part, values in zip(parts, _split_to(self.values, sizes), strict=True):
             part.values.copy_(values)
         if self.residual is not None:
-            for part, residual in zip(parts, _cut_to(self.residual, sizes), strict=True):
+            for part, residual in zip(parts, _split_to(self.residual, sizes), strict=True):
                 assert part.residual is not None
                 part.residual.copy_(residual)
 
@@ -280,7 +285,7 @@ Written = EncodedVector  # its name in earlier releases
 
 
 def joined(parts: Sequence[EncodedVector]) -> EncodedVector:
-    """Parts one behind the other, in copies."""
+    """Return the concatenation of these parts, in new memory."""
     values = torch.cat([part.values for part in parts])
     if not parts[0].pieces:
         return EncodedVector(values, values, None, ())
@@ -293,16 +298,17 @@ def joined(parts: Sequence[EncodedVector]) -> EncodedVector:
     )
 
 
-def _cut_to(vector: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
-    """Views of these lengths, in order."""
+def _split_to(vector: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
+    """Split a vector into views of these lengths."""
     if len(sizes) == 1:
         return (vector,)
     return vector.tensor_split(list(itertools.accumulate(sizes))[:-1])
 
 
-def _cut(pieces: Sequence[_Piece], start: int, end: int) -> tuple[_Piece, ...]:
+def _pieces_within(pieces: Sequence[_Piece], start: int, end: int) -> tuple[_Piece, ...]:
     """Return the parts of `pieces` in [start, end); an empty piece where there are none."""
-    cut, begin = [], 0
+    cut: list[_Piece] = []
+    begin = 0
     for size, codec in pieces:
         inside = min(begin + size, end) - max(begin, start)
         if inside > 0:

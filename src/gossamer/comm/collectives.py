@@ -8,13 +8,19 @@ Two averages over a group, which give the same bits when nothing fails:
 - `average_survivors` leaves out those whose links failed, who keep their own values: the matrix
   stays symmetric and doubly stochastic, and the mean is conserved.
 
-Both cut the values into one chunk per worker, which its owner gathers, averages and hands back:
+Both split the values into one chunk per worker, which its owner gathers, averages and hands back:
 2 (M-1)/M of the values sent per worker, as a ring would, in two latencies instead of 2 (M-1).
 Long vectors go in segments, one behind the other: while a segment is averaged and handed back, the
 next ones are on their way, so that the links never rest and little memory is needed.
 
 With a codec (`comm.coding`) a worker encodes what it sends to an owner, and the owner the mean; all
 take what that decodes to, the owner as well, so that all hold the same bits.
+
+The deadline limits silence, not the length of a transfer: a member that is still receiving extends
+the others' waits (`Context.averaging`). A member that has sent nothing yet is waited for until it
+comes or the coordinator evicts it; meanwhile the others announce themselves once per deadline, in
+case their first messages were lost. `average_survivors` waits for a peer as long as it makes
+progress (`Context.waiting_for`), so its result does not depend on the deadline.
 """
 
 from __future__ import annotations
@@ -66,7 +72,7 @@ class _Missed:
 
     late: set[int] = field(default_factory=set)  # have let a deadline pass
     invalid: set[int] = field(default_factory=set)  # have sent something else than was due
-    gone_on: OutOfSync | None = None  # one of these seems to be in a later round
+    later_round: OutOfSync | None = None  # one of these seems to be in a later round
     gone: int | None = None  # has left the round, or this epoch of it
 
 
@@ -101,7 +107,7 @@ async def all_reduce_until_complete(
     Raises:
         NonFiniteError: this worker's own values are not finite, and nothing was sent; or they are
             more than the codec can hold.
-        OutOfSync: this worker is no longer a member, or another has gone on without it.
+        OutOfSync: this worker is no longer a member, or another has continued without it.
         WorkerFaulty: again and again this worker's messages were invalid, or its mean differed.
         CollectiveFailed: `ATTEMPTS_MAX` attempts failed.
     """
@@ -111,7 +117,8 @@ async def all_reduce_until_complete(
         coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
     elif own_coding(coding).since is not None:
         return await _all_reduce_differences(ctx, round_, kind, values, step=step, coding=coding)
-    attempt, disputes = 0, Disputes()
+    attempt = 0
+    disputes = Disputes()
     for _ in range(ATTEMPTS_MAX):
         if ctx.worker not in round_.members:
             raise OutOfSync(f"worker {ctx.worker} is no longer a member in round {round_.index}")
@@ -130,7 +137,8 @@ async def all_reduce_until_complete(
         except CollectiveFailed as error:
             ctx.note_retry(kind, error)
             await disputes.count(ctx, round_, error)
-            epoch, round_ = round_.members.epoch, ctx.refresh_members(round_, to_repeat=True)
+            epoch = round_.members.epoch
+            round_ = ctx.refresh_members(round_, to_repeat=True)
             # Counted anew with other members: some may have begun with them, and all shall meet.
             attempt = attempt + 1 if round_.members.epoch == epoch else 0
             if attempt and disputes.gone is not None:  # it knows of a change before this worker
@@ -188,10 +196,11 @@ async def all_reduce_mean(
     attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
     with ctx.averaging(tag, members, needs_all=is_repeated):
         await attempt.exchange()
-        intact, checksums = attempt.is_intact, attempt.checksums
+        intact = attempt.is_intact
+        checksums = attempt.checksums
         invalid = [worker in missed.invalid or worker in disputes.malformed for worker in members]
         ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
-        ahead = members if intact else disputes.may_be_ahead  # any of them may hear all votes now
+        ahead = members if intact else disputes.may_be_ahead  # any of them may get all votes now
         votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
     disputes.gone = missed.gone
     disputes.malformed = {w for w in missed.invalid if votes[w] is None}
@@ -199,14 +208,16 @@ async def all_reduce_mean(
         malformed = missed.invalid  # all that came before the votes was valid
         against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
         disputes.may_be_ahead |= {*members} - against - malformed
-        # The sender of a malformed vote goes on, so the others must too; but not without its flag.
+        # The sender of a malformed vote continues, so all must; but not without its flag.
         if flag is None and not against and 2 * len(malformed) <= len(members):
             votes.update(dict.fromkeys(malformed, ballot))
     try:
         what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
         check_votes(what, votes, flag)
     except CollectiveFailed:
-        await _give_up([*(flight.transfers for flight in pipeline.flights), *attempt.sent], missed)
+        await _cancel_transfers(
+            [*(flight.transfers for flight in pipeline.flights), *attempt.sent], missed
+        )
         await ctx.compute(again)
         raise
     pipeline.note_equals()
@@ -240,7 +251,8 @@ class _Attempt:
 
     async def exchange(self) -> None:
         """Average all segments."""
-        count, lag = len(self._pipeline), self._pipeline.lag
+        count = len(self._pipeline)
+        lag = self._pipeline.lag
         for index in range(count + lag):
             if index < count:
                 await self._send_mean(index)
@@ -248,7 +260,8 @@ class _Attempt:
                 await self._take_means(index - lag)
 
     async def _send_mean(self, index: int) -> None:
-        ctx, members = self._ctx, self._members
+        ctx = self._ctx
+        members = self._members
         flight = await self._pipeline.advance(index, members)
         received = await _receive_contributions(ctx, flight, members, missed=self._missed)
         self.is_intact &= len(received) == len(members)
@@ -270,8 +283,8 @@ class _Attempt:
                 sums.append(await ctx.compute(_take, flight.chunks[owner], means.pop(owner, None)))
 
 
-async def _give_up(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed) -> None:
-    """End the transfers of an attempt that has failed.
+async def _cancel_transfers(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed) -> None:
+    """Cancel the transfers of an attempt that has failed.
 
     Those to a faulty peer are completed: it has to follow the attempts, to learn of its fault.
     """
@@ -284,7 +297,7 @@ async def _give_up(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed)
 
 
 def _take(chunk: EncodedVector, result: Tensor | None) -> int:
-    """Write a peer's result to its chunk; the checksum of what is there then."""
+    """Write a peer's result to its chunk, and return the chunk's checksum."""
     if result is not None:
         chunk.take(result)
     return checksum(chunk.values)
@@ -299,21 +312,21 @@ async def _vote(
     *,
     may_be_ahead: Container[int],
 ) -> dict[int, Tensor | None]:
-    """Send this worker's vote, and return all votes by worker; None for one that was not heard.
+    """Send this worker's vote, and return all votes by worker; None for one that did not arrive.
 
-    Raises `OutOfSync` where one of `may_be_ahead` has gone on, or any peer has while most are not
-    heard. Otherwise a peer that seems to have gone on is at fault.
+    Raises `OutOfSync` where one of `may_be_ahead` is in a later round, or any peer is while most
+    votes are missing. Otherwise a peer that seems to be in a later round is at fault.
     """
     peers = [w for w in workers if w != ctx.worker]
     vote = Vote(ballot, tag.attempt)
     for peer in peers:
         ctx.send(peer, tag, vote.payload, CONTROL)
     form = dict.fromkeys(peers, vote)
-    heard = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
-    heard[ctx.worker] = ballot
-    if missed.gone_on is not None and 2 * len(heard) < len(workers):
-        raise missed.gone_on
-    return {worker: heard.get(worker) for worker in workers}
+    received = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
+    received[ctx.worker] = ballot
+    if missed.later_round is not None and 2 * len(received) < len(workers):
+        raise missed.later_round
+    return {worker: received.get(worker) for worker in workers}
 
 
 async def average_survivors(
@@ -336,7 +349,7 @@ async def average_survivors(
         values: flat, contiguous; same length on all workers of the group.
         group: sorted workers, by default the round's members.
         traffic, exact: see `traffic_of`.
-        out: like `values`; takes the average in their place, and they stay as they are.
+        out: like `values`; receives the average instead of `values`, which stay unchanged.
         parts, feedback: see `Encoding.coding`.
         coding: in place of the method's codec.
 
@@ -352,7 +365,8 @@ async def average_survivors(
     traffic = traffic_of(traffic, exact=exact)
     if coding is not None:
         if (since := own_coding(coding).since) is not None:
-            moved, plain = await ctx.compute(torch.sub, values, since), replace(coding, since=None)
+            moved = await ctx.compute(torch.sub, values, since)
+            plain = replace(coding, since=None)
             survivors = await average_survivors(
                 ctx, round_, kind, moved, group=group, traffic=traffic, coding=plain
             )
@@ -419,8 +433,8 @@ async def _finish(
     """
     tag = flight.tag
     result_tag = tag._replace(phase=tag.phase + 2, part=digest_of(survivors, 4))
-    heard = {worker: contributions[worker] for worker in survivors}
-    await _share_results(ctx, result_tag, flight, heard, traffic)
+    received = {worker: contributions[worker] for worker in survivors}
+    await _share_results(ctx, result_tag, flight, received, traffic)
     orphans = [flight.chunks[worker] for worker in flight.workers if worker not in survivors]
     if orphans:
         pending = await ctx.compute(joined, orphans)
@@ -435,7 +449,7 @@ async def _finish(
 async def _receive_contributions(
     ctx: Context, flight: Flight, allowed: tuple[int, ...], *, missed: _Missed | None = None
 ) -> dict[int, Tensor]:
-    """Return the contributions to my chunk from workers in `allowed`, by sender, mine included."""
+    """Return the contributions of `allowed` workers to this worker's chunk, its own included."""
     peers = [w for w in flight.transfers if w in allowed]
     mine = flight.chunks[ctx.worker]
     chunks = dict.fromkeys(peers, mine)
@@ -453,15 +467,15 @@ async def _receive_all(
     missed: _Missed | None = None,
     believed: Container[int] = (),
 ) -> dict[int, Tensor]:
-    """Return what comes from `peers`; those whose message is lost, damaged or late are left out.
+    """Return the payloads of `peers`, without those that are lost, damaged or late.
 
     All share one deadline, which is not spent once for each late peer.
 
     Args:
-        chunks: what each one's payload is written as.
-        transfers: my own to these peers, given up where nothing comes in return.
+        chunks: by peer, the form that its payload must have.
+        transfers: this worker's to these peers; cancelled where nothing comes in return.
         missed: of earlier messages of this attempt; added to.
-        believed: raise `OutOfSync` where one of these has gone on, in place of leaving it out.
+        believed: raise `OutOfSync` if one of these is in a later round, instead of leaving it out.
     """
     received: dict[int, Tensor] = {}
     missed = missed or _Missed()
@@ -475,7 +489,7 @@ async def _receive_all(
             if isinstance(error, OutOfSync):
                 if peer in believed:
                     raise
-                missed.gone_on = error
+                missed.later_round = error
             # Contributions only: a mean may overflow without any fault of its owner.
             is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
             if isinstance(error, TimedOut):
@@ -484,7 +498,7 @@ async def _receive_all(
                 missed.gone = peer
             elif is_nan or isinstance(error, PayloadInvalid | OutOfSync):  # no link does that
                 missed.invalid.add(peer)
-            # A faulty peer shall hear me, or it would report me as lost to all.
+            # A faulty peer must get this payload, or it would report this worker as lost to all.
             if transfers is not None and not isinstance(error, PayloadCorrupt | OutOfSync):
                 transfers[peer].cancel()
     return received
@@ -509,15 +523,15 @@ async def _agree_on_survivors(
         ctx.send(peer, tag, mine, CONTROL)
     form = dict.fromkeys(peers, AS_IS.of(mine))
     reports = {ctx.worker: mine, **await _receive_all(ctx, tag, peers, form)}
-    lists = {w: heard for w, report in reports.items() if sum(heard := report.tolist()) > 1}
+    lists = {w: received for w, report in reports.items() if sum(received := report.tolist()) > 1}
     agreed = map(all, zip(*lists.values(), strict=True))
-    return tuple(w for w, heard in zip(workers, agreed, strict=False) if heard and w in lists)
+    return tuple(w for w, received in zip(workers, agreed, strict=False) if received and w in lists)
 
 
 async def _share_results(
     ctx: Context, tag: Tag, flight: Flight, contributions: Mapping[int, Tensor], traffic: Traffic
 ) -> None:
-    """Average my chunk over those that contributed, hand it to them, and take theirs."""
+    """Average this worker's chunk, send it to its contributors, and receive their chunks."""
     peers = [worker for worker in contributions if worker != ctx.worker]
     mine = flight.chunks[ctx.worker]
     mean = await average_chunk(ctx, flight, contributions)

@@ -1,4 +1,4 @@
-"""Vectors that all members hold alike, and that local steps drive apart."""
+"""Averages of vectors that were equal on all members before their local steps."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from gossamer.comm.context import Context, Round
 
 
 class CommonVectors:
-    """Brings vectors together again that are the same on all members now.
+    """Vectors that are equal on all members now, and are to be averaged after local steps.
 
         common = CommonVectors(ctx, x, w)
         ...                                             # local steps on x and w
         agreed = await common.average(round_, "points")
 
-    A codec writes how far they have moved, as with few bits it would put the vectors themselves on
+    A codec encodes how far they have moved, as with few bits it would put the vectors themselves on
     a coarse grid. That needs a copy of them as they are now; without a codec there is none.
 
     Args:
@@ -32,8 +32,9 @@ class CommonVectors:
         self._start = None if ctx.encoding.codec == PLAIN else torch.cat(vectors)
 
     async def average(self, round_: Round, kind: str) -> Round:
-        """Replace each by its mean over the members; see `all_reduce_until_complete`."""
-        ctx, count = self._ctx, len(self._vectors)
+        """Replace each vector by its mean over the members; see `all_reduce_until_complete`."""
+        ctx = self._ctx
+        count = len(self._vectors)
         values = await ctx.compute(self._moved)
         again = partial(self._moved, values)
         agreed = await all_reduce_until_complete(
@@ -45,14 +46,15 @@ class CommonVectors:
 
     def _moved(self, out: Tensor | None = None) -> Tensor:
         """Return the vectors, or how far they have moved."""
-        first, count = self._vectors[0], len(self._vectors)
+        first = self._vectors[0]
+        count = len(self._vectors)
         values = first.new_empty(count * len(first)) if out is None else out
         for part, vector in zip(values.chunk(count), self._vectors, strict=True):
             part.copy_(vector)
         return values if self._start is None else values.sub_(self._start)
 
     def _move(self, values: Tensor) -> None:
-        """Give the vectors what `_moved` gave before it was averaged."""
+        """Set the vectors from the average of what `_moved` returned."""
         if self._start is not None:
             values.add_(self._start)
         for vector, mean in zip(self._vectors, values.chunk(len(self._vectors)), strict=True):

@@ -53,7 +53,7 @@ class Round:
 
 @dataclass(kw_only=True)
 class MethodState:
-    """The state that a method needs to go on after a restart, besides the replica itself.
+    """The state that a method needs to resume after a restart, besides the replica itself.
 
     Subclasses add tensor fields (fp32, flat, shape [P] unless said otherwise), ints and floats.
     A donor hands these to a joiner, a checkpoint holds them.
@@ -85,7 +85,7 @@ class MethodState:
             cls.residual = field()  # the subclass's own field, which inherits no default
 
     def note_rounded(self) -> None:
-        """Note that the tensors have come from a donor with fewer bits than that one holds."""
+        """Note that the tensors were received from a donor in a format with fewer bits."""
 
     def note_lost(self) -> None:
         """Mark a syncer's initial state as a placeholder, because its checkpoints are lost.
@@ -104,7 +104,7 @@ class Outgoing:
     """A message or letter that is to be sent.
 
     Args:
-        dst: who is to have it.
+        dst: the receiver's peer id.
         tag: equal to the receiver's; of a letter it says the kind, step and part.
         payload: contiguous tensor of any dtype; not written to until delivered.
         traffic: how it is treated.
@@ -119,7 +119,7 @@ class Outgoing:
 
     @property
     def num_bytes(self) -> int:
-        """Return the bytes of the payload itself, whatever larger one it stands for."""
+        """Return the bytes of payload and note, not scaled to a simulated model's size."""
         return own_bytes(self.payload) + 8 * len(self.note or ())
 
 
@@ -133,7 +133,7 @@ class Transfer(Protocol):
         """
 
     def cancel(self) -> None:
-        """Give the transfer up; the payload is the sender's again at once."""
+        """Cancel the transfer; the payload is the sender's again at once."""
 
 
 class Outlet(Protocol):
@@ -176,7 +176,7 @@ class Context(Outlet, Protocol):
 
     @property
     def tokens(self) -> float | None:
-        """Tokens (or samples) after which a run ends that all share; None: it has only rounds."""
+        """Tokens (or samples) of all workers after which the run ends; None: it ends by rounds."""
 
     @property
     def seed(self) -> int:
@@ -216,9 +216,9 @@ class Context(Outlet, Protocol):
     async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Run `work`, arithmetic on vectors as long as the model, and return its result.
 
-        A process that did it at once would neither send nor receive meanwhile. So it is done beside
-        the network, and to its end, also where the caller is cancelled. Simulated time stands
-        still. `work` calls nothing of this context that changes it.
+        A process that did it at once would neither send nor receive meanwhile. So it runs in a
+        thread, and to its end, even if the caller is cancelled. Simulated time stands still. `work`
+        calls nothing of this context that changes it.
         """
 
     def now(self) -> float:
@@ -249,10 +249,10 @@ class Context(Outlet, Protocol):
         Args:
             timeout: in seconds; None: `deadline`, and longer as in `waiting_for`.
             read: checks and decodes the payload, as `compute` does. If it raises `PayloadCorrupt`,
-                the user is told of the sender, and this raises `PayloadInvalid`.
+                the user is warned of the sender, and this raises `PayloadInvalid`.
 
         Raises `LinkFailed`, `PayloadCorrupt`, `PeerLost`, `TimedOut`, or `OutOfSync` where the
-        sender has gone on to a later round or step and will never send it.
+        sender has advanced to a later round or step and will never send it.
         """
 
     def waiting_for(self, peers: Sequence[int]) -> AbstractContextManager[None]:
@@ -265,7 +265,7 @@ class Context(Outlet, Protocol):
     def note_exchange(
         self, kind: str, peer: int, *, held: bool, cause: CommError | None = None
     ) -> None:
-        """Note whether an exchange with a peer has held, in a mix that goes on without it if not.
+        """Record whether an exchange with a peer succeeded, in a mix that tolerates failures.
 
         Failed ones are counted, and the user is warned of the first. A worker whose exchanges have
         all failed in the last rounds ends with an error.
@@ -283,17 +283,17 @@ class Context(Outlet, Protocol):
     ) -> AbstractContextManager[None]:
         """Return a block in which an average does not time out while its payload still moves.
 
-        A member that is receiving over a slow link cannot send its next message yet. It tells the
-        others, and their waits for this kind, round and step last for another deadline.
+        A member that is receiving over a slow link cannot send its next message yet. It notifies
+        the others, and their waits for this kind, round and step last for another deadline.
 
         Args:
             needs_all: a member that has sent nothing of this average yet is waited for until it
-                does, or the coordinator gives it up. It may be training, busy or joining, and
+                does, or the coordinator evicts it. It may be training, busy or joining, and
                 another attempt without it would only send all payload again.
         """
 
     def blame(self, error: WorkerFaulty) -> None:
-        """Ask the coordinator to remove the workers that keep this round from being completed."""
+        """Ask the coordinator to evict the workers that keep this round from being completed."""
 
     async def train(self, num_steps: int) -> TrainReport:
         """Do inner steps on `replica`. Other tasks of this worker make progress meanwhile.
@@ -318,7 +318,7 @@ class Context(Outlet, Protocol):
 
         For methods that take their gradients where they like and make their steps themselves:
         `replica.parameters` is neither read nor written, so another task may mix it meanwhile.
-        Counts as `num_batches` inner steps (place in the data, samples) and takes the time of
+        Counts as `num_batches` inner steps (position in the data, samples) and takes the time of
         `num_batches` x `len(points)` of them. `replica.learning_rate` is then the recipe's for the
         last of them. The loss that is reported is the first point's.
 
@@ -346,7 +346,7 @@ class Context(Outlet, Protocol):
         """
 
     def task_group(self) -> TaskGroup:
-        """Run tasks beside each other; leaving the group waits for all of them.
+        """Return a group of concurrent tasks; leaving the group waits for all of them.
 
         Use it as `async with ctx.task_group() as tasks: handle = tasks.start(coroutine)`.
         """

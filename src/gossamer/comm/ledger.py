@@ -14,7 +14,7 @@ BALLOT = torch.uint64
 
 
 def own_bytes(payload: Tensor) -> int:
-    """Return the bytes that a payload is charged with where it stands for nothing larger.
+    """Return the bytes that a payload is charged with if it is not scaled to a larger model.
 
     A vote counts as one byte: its digests are bookkeeping, as the headers of messages are, which
     are not counted either.
@@ -40,7 +40,8 @@ class Ledger:
     `control` bytes (votes, reports) are counted under the kind of the collective they serve.
 
     Args:
-        by_round: tell rounds apart. A run on real machines may have any number, and one memory.
+        by_round: count each round separately. Off in a cluster run, where memory must not grow with
+            the number of rounds.
     """
 
     by_round: bool = True
@@ -57,7 +58,7 @@ class Ledger:
             cell[1] += 1
 
     def load(self, entries: Iterable[LedgerEntry]) -> None:
-        """Take over entries, of a checkpoint for example."""
+        """Add entries, such as those of a checkpoint."""
         for entry in entries:
             key = (entry.round_index, entry.kind, entry.sender, entry.receiver)
             cell = self._cells.setdefault(key, [0, 0])

@@ -1,4 +1,4 @@
-"""The tensors of a state as a joiner gets them: of which types, and in which parts.
+"""The manifest of a state transfer: the tensors that a joiner gets, their formats and messages.
 
 Values that differ between workers are sent with fewer bits. Values that all workers hold alike are
 sent as they are, unless the method rounds them on all workers afterwards (`comm.rounding`).
@@ -24,7 +24,7 @@ from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import is_finite
 
 PART_VALUES = 1 << 22
-"""What is sent at a time, and held besides the state."""
+"""The most values in one message, and so the most that is held in addition to the state."""
 
 Writing = Literal["exact", "fp24", "bf16", "log8", "zero"]
 """The form in which values are sent.
@@ -36,7 +36,7 @@ so that the joiner begins with zeros.
 RUNNING_MEANS = frozenset(
     {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "momentum_buffer", "square_avg"}
 )
-"""Names that PyTorch's optimizers give to what may be rounded. Others may be weights."""
+"""Names that PyTorch's optimizers give to tensors that may be rounded. Others may be weights."""
 
 _TYPES = {
     str(dtype).removeprefix("torch."): dtype
@@ -89,7 +89,7 @@ class Item:
         return cls(name, shape, _TYPES[given["type"]], writing)
 
     def to_json(self) -> dict[str, Any]:
-        """Return it as JSON."""
+        """Return the tensor's description as JSON."""
         kind = str(self.dtype).removeprefix("torch.")
         return {
             "name": self.name,
@@ -100,13 +100,13 @@ class Item:
 
     @property
     def numel(self) -> int:
-        """Number of its values."""
+        """Number of values in the tensor."""
         return math.prod(self.shape)
 
     def traffic(self, num_parameters: int) -> Traffic:
-        """Return what it belongs to: payload grows with the model, also a moment of a part of it.
+        """Return the tensor's class of traffic: `PAYLOAD` if it grows with the model.
 
-        The rest stands for nothing larger.
+        That includes the moments of a part of the model. All other tensors are `CONTROL`.
         """
         is_moment = self.name.startswith("moments.") and self.dtype.is_floating_point
         return PAYLOAD if self.numel >= num_parameters or (is_moment and self.shape) else CONTROL
@@ -119,8 +119,8 @@ class Part:
     Args:
         slices: name, start and end in the tensor's values, in order.
         dtype: of these tensors.
-        writing: how they are written.
-        traffic: that it belongs to.
+        writing: the format in which they are sent.
+        traffic: the message's class of traffic.
     """
 
     slices: tuple[tuple[str, int, int], ...]
@@ -141,12 +141,12 @@ class Part:
         return payload.shape == (sum(self._sizes()),) and payload.dtype is dtype
 
     def of(self, tensors: Mapping[str, Tensor]) -> Tensor:
-        """Return its payload, in a tensor of its own in host memory."""
+        """Return the part's payload, in a tensor of its own in host memory."""
         pieces = [to_host(tensors[name].detach().reshape(-1)[a:b]) for name, a, b in self.slices]
         return torch.cat([_encoded(piece, self.writing) for piece in pieces])
 
     def put(self, payload: Tensor, tensors: Mapping[str, Tensor]) -> None:
-        """Write what a payload holds to its places, which are contiguous.
+        """Decode a payload into its slices of `tensors`, which must be contiguous.
 
         Raises `EncodingError` where a value that was encoded is not finite.
         """
@@ -178,7 +178,7 @@ def _decode(payload: Tensor, writing: Writing, out: Tensor) -> None:
     if writing == "fp24":
         padded = torch.nn.functional.pad(to_host(payload).view(-1, 3), (1, 0))
         values = padded.view(torch.float32).view(-1)
-        if not is_finite(values):  # carriers check floats, and these were bytes
+        if not is_finite(values):  # transports check floats, and these were bytes
             raise EncodingError("a parameter is not finite")
         out.copy_(values)
     elif writing == "log8":
@@ -188,17 +188,17 @@ def _decode(payload: Tensor, writing: Writing, out: Tensor) -> None:
 
 
 def parts_of(items: Sequence[Item], num_parameters: int) -> list[Part]:
-    """Cut tensors into parts, those that are alike together; the same on both ends."""
+    """Group tensors by dtype, format and traffic, and split them into parts; alike on both ends."""
     groups: dict[tuple[torch.dtype, Writing, Traffic], list[Item]] = {}
     for item in items:
         if item.numel and item.writing != "zero":
             kind = item.dtype, item.writing, item.traffic(num_parameters)
             groups.setdefault(kind, []).append(item)
-    return [Part(slices, *kind) for kind, group in groups.items() for slices in _cut(group)]
+    return [Part(slices, *kind) for kind, group in groups.items() for slices in _slices(group)]
 
 
-def _cut(items: Sequence[Item]) -> Iterator[tuple[tuple[str, int, int], ...]]:
-    """Slices of all these tensors, for parts of at most `PART_VALUES` values."""
+def _slices(items: Sequence[Item]) -> Iterator[tuple[tuple[str, int, int], ...]]:
+    """Yield the slices of these tensors, in parts of at most `PART_VALUES` values."""
     starts = list(itertools.accumulate((item.numel for item in items), initial=0))
     for begin in range(0, starts[-1], PART_VALUES):
         bounds = [

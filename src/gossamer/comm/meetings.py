@@ -1,4 +1,4 @@
-"""One worker's meetings of a round, held by a task beside its steps."""
+"""One worker's meetings of a round, held by a task that runs concurrently with its steps."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class WaitableCounter:
                 waiter.set_result(None)
 
     async def reach(self, value: int) -> None:
-        """Wait until it is at `value` or beyond."""
+        """Wait until the counter has reached `value`."""
         if self.value >= value:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -43,7 +43,7 @@ class WaitableCounter:
 
 
 class Meetings:
-    """Keeps steps and meetings of one worker in their places in time, each in a task of its own.
+    """Orders one worker's steps and meetings in time; each of the two runs in a task of its own.
 
         for meeting in meetings.mine:                     for step in range(num_steps):
             await meetings.due(meeting)                       gradient = await ctx.gradient()
@@ -97,9 +97,9 @@ class Meetings:
         await self._steps.reach(self._after[self._held.value])
 
     async def swap(self, meeting: Meeting, values: Tensor) -> Tensor | None:
-        """The partner's vector, where both ends have the other's; None where neither shall use it.
+        """Exchange vectors with the partner and return its vector; None if the exchange failed.
 
-        With a codec it is as it looks from here: mine, and the difference that payloads tell of.
+        It fails for both ends or for neither. For the result with a codec see `PeerView.of_peer`.
 
         Args:
             values: mine, contiguous; not written to meanwhile.
@@ -113,7 +113,7 @@ class Meetings:
             return None
         tag = self._round.tag(self._kind, step=meeting.serial)
         received = await exchange(self._ctx, tag, mine, [partner])
-        if partner not in received:  # who is gone need not be waited for again
+        if partner not in received:  # a peer that has left is not waited for again
             self._present = self._ctx.refresh_members(self._round).members
         return received.get(partner)
 
@@ -122,7 +122,7 @@ class Meetings:
         self._held.advance()
 
     def stepped(self) -> None:
-        """Another step is done."""
+        """Note that this worker has done another step."""
         self._steps.advance()
 
     async def settled(self, step: int) -> None:

@@ -1,4 +1,9 @@
-"""Mixing with weighted neighbours: one row of a symmetric doubly stochastic matrix, by messages."""
+"""Mixing with weighted neighbours: one row of a symmetric doubly stochastic matrix, by messages.
+
+Known gap: two workers mix after each has the other's values and knows that its own were accepted.
+If the link fails for longer than the deadline exactly while the last acknowledgement is on it, one
+of them mixes alone. No protocol can exclude this.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +25,19 @@ from gossamer.training.layout import blocks_of
 async def exchange(
     ctx: Context, tag: Tag, mine: PeerView, peers: Sequence[int]
 ) -> dict[int, Tensor]:
-    """Send my values to each peer and take theirs, full duplex.
+    """Send this worker's values to each peer and receive theirs, full duplex.
 
     An edge holds where the peer's payload has arrived here and ours was accepted there, so both
-    ends agree. As soon as one direction has failed the other is given up. Edges do not wait for one
-    another. A slow peer is waited for (`Context.waiting_for`). My values are the caller's again on
-    return.
+    ends agree. As soon as one direction has failed the other is cancelled. Edges do not wait for
+    one another. A slow peer is waited for (`Context.waiting_for`). The values are the caller's
+    again on return.
 
     Args:
         tag: equal on both ends.
         peers: sorted workers, without this one; each has this one among its own.
 
     Returns:
-        The values of the peers whose edge held as they look from here, in the order of `peers`.
+        The values (`PeerView.of_peer`) of the peers whose edge held, in the order of `peers`.
     """
     received: dict[int, Tensor] = {}
     async with ctx.task_group() as tasks:
@@ -53,7 +58,7 @@ async def exchange(
 
 
 async def swap(ctx: Context, tag: Tag, mine: PeerView, peer: int) -> Tensor | None:
-    """Send my values to a peer and take its own; None where the edge did not hold."""
+    """Exchange values with one peer and return the peer's; None if the edge did not hold."""
     return (await exchange(ctx, tag, mine, (peer,))).get(peer)
 
 
@@ -65,7 +70,7 @@ async def _received(
 ) -> Tensor | None:
     """Return the peer's values, or None where they did not come in time, or damaged.
 
-    Then `transfer`, what is sent to the peer, is given up.
+    In that case `transfer`, the message to the peer, is cancelled.
     """
     try:
         return await ctx.recv(peer, tag, read=mine.of_peer)

@@ -1,8 +1,8 @@
-"""The workers' speeds, and who can be reached, as workers pass it on from peer to peer.
+"""Gossip about the workers' speeds, and about which of them can be reached.
 
-Every worker keeps one row for each: the newest round that it has heard of, and what that worker
+Every worker keeps one row for each: the newest round that it has news of, and what that worker
 measured then. It hands all rows to those that it mixes with. So a number spreads as fast as gossip
-does, nobody collects anything, and rows that grow old tell of a worker that is cut off.
+does, nobody collects anything, and rows that grow old reveal a worker that is cut off.
 
 From the rows follow the local steps of a worker, so that none waits long for a slow one, and how
 often a worker with a slow link mixes at all.
@@ -77,7 +77,7 @@ class News:
         return {w: self.row(w) for w in members if self._numbers[_WIDTH * w] >= oldest}
 
     def num_reached(self, members: Sequence[int], round_index: int) -> int:
-        """Return how many members something was heard of in the last M rounds, of M members.
+        """Return how many of the M members have a row from the last M rounds.
 
         That is longer than news takes on any graph that is connected over time, so fewer than all
         means that some are cut off (or have just come).
@@ -92,7 +92,7 @@ class News:
             ctx.send(peer, round_.tag(kind), mine, CONTROL)
 
     async def take(self, ctx: Context, round_: Round, kind: str, peers: Sequence[int]) -> None:
-        """Take over what `peers` know better; what is lost is made up for in later rounds."""
+        """Receive the rows of `peers` and keep the newer ones; later rounds make up for losses."""
         for peer in peers:
             try:
                 theirs = await ctx.recv(peer, round_.tag(kind))
@@ -101,7 +101,7 @@ class News:
                 continue
 
     async def swap(self, ctx: Context, round_: Round, kind: str, peer: int) -> bool:
-        """Exchange rows with a peer; whether it is there, and both ends know it."""
+        """Exchange rows with a peer, and return whether the exchange held for both ends."""
         mine = PeerView(ctx, kind, self._payload(), traffic=CONTROL, is_bounded=False)
         theirs = await swap(ctx, round_.tag(kind), mine, peer)
         if theirs is None:
@@ -110,13 +110,14 @@ class News:
         return True
 
     def note_exchange(self, worker: int, peer: int, seconds: float) -> None:
-        """Worker and peer have exchanged their vectors in so many seconds.
+        """Update a worker's `exchange_s` after an exchange with a peer that took `seconds`.
 
         Both links can do that, so a larger number than this is replaced. A smaller one is raised
         half-way where the peer's link is known to be faster: then it was this worker's. Less than
         twice as fast says nothing: a link that serves two peers at a time has half for each.
         """
-        mine, theirs = self.row(worker), self.row(peer)
+        mine = self.row(worker)
+        theirs = self.row(peer)
         if mine.exchange_s == 0 or seconds < mine.exchange_s:
             self.note(worker, mine._replace(exchange_s=seconds))
         elif 0 < theirs.exchange_s < seconds / 2:
@@ -126,7 +127,7 @@ class News:
         return torch.tensor(self._numbers, dtype=torch.float64, device="cpu")
 
     def _merge(self, theirs: Tensor) -> None:
-        """Take over the rows that are newer."""
+        """Keep those rows of a peer that are newer."""
         numbers = theirs.tolist()
         for k in range(0, len(numbers), _WIDTH):
             if numbers[k] > self._numbers[k]:
@@ -164,9 +165,9 @@ class RoundTime:
     budget: float
 
     def seconds(self, rows: Mapping[int, Row]) -> float:
-        """Return T.
+        """Return T, the seconds that a round may take.
 
-        Of workers whose exchange is not measured yet nothing can be said, unless it is of none.
+        Workers whose exchange is not measured yet are left out, unless that holds for all.
         """
         measured = [row for row in rows.values() if row.exchange_s > 0] or list(rows.values())
         shortest = min(self.most * row.step_s + row.exchange_s for row in measured)
@@ -175,10 +176,10 @@ class RoundTime:
     def steps(
         self, worker: int, rows: Mapping[int, Row], peers: Iterable[int], round_index: int
     ) -> int:
-        """Return so many steps that this worker and its peers end their exchange in time.
+        """Return the number of steps with which a worker and its peers end their exchange in time.
 
-        Who meets peers whose links (or its own) need c trains for T - c at most. Those who do not
-        mix in this round do not count. With equal links this is `steps_by_speed`.
+        A worker that meets peers whose links (or its own) need c trains for T - c at most. Those
+        who do not mix in this round do not count. With equal links this is `steps_by_speed`.
         """
         if worker not in rows:
             return self.most
@@ -191,8 +192,8 @@ class RoundTime:
     def rounds_to_rest(self, worker: int, rows: Mapping[int, Row], peers: Iterable[int]) -> int:
         """Return the number of rounds that a worker pauses after one in which it has mixed.
 
-        One whose exchange does not fit into T beside a single step holds up its peer by the rest,
-        and soon all others. With pauses this lengthens rounds by `LENGTHENING` at most.
+        One whose exchange does not fit into T together with a single step holds up its peer by the
+        rest, and soon all others. With pauses this lengthens rounds by `LENGTHENING` at most.
 
         Args:
             peers: with whom it has mixed; only if one of them is known to have a faster link is

@@ -25,7 +25,7 @@ async def average_pair(
     One full-duplex exchange. Commits only where the peer's payload has arrived here and ours was
     accepted there. Returns whether the values were mixed; True where there is no partner.
 
-    With a codec each moves half of the way that the payloads tell of: `x + (Q(y) - Q(x)) / 2`. Then
+    With a codec each moves by half of the decoded difference: `x + (Q(y) - Q(x)) / 2`. Then
     the sum is conserved (to rounding), and the two differ by what the codec could not hold.
     `parts`, `coding`: see `PeerView`.
     """
@@ -48,11 +48,11 @@ async def partners_values(
     parts: int = 1,
     coding: Coding | None = None,
 ) -> Tensor | None:
-    """The first half of `average_pair`: `partner`'s values, or None where the exchange failed.
+    """Exchange values with `partner` and return the partner's; None if the exchange failed.
 
-    For a mix that is hidden behind training: `average_` then follows when nobody reads `values`
-    any longer, and they need no copy. With a codec they are as they look from here: my own and the
-    difference that the payloads tell of.
+    The first half of `average_pair`, for a mix that is hidden behind training: `average_` then
+    follows when nobody reads `values` any longer, and they need no copy. For the result with a
+    codec see `PeerView.of_peer`.
     """
     mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
     tag = round_.tag(kind)
@@ -69,5 +69,5 @@ async def partners_values(
 
 
 def average_(values: Tensor, theirs: Tensor) -> None:
-    """`(x + y) / 2` into `values`, the same bits on both ends."""
+    """Write `(x + y) / 2` to `values`; both ends get the same bits."""
     values.add_(theirs).div_(2)

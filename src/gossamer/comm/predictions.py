@@ -1,4 +1,8 @@
-"""Disagreement of a group in what its models predict, measured between the workers themselves."""
+"""Disagreement of a group in what its models predict, measured between the workers themselves.
+
+It uses `measure.divergence`, so that the distance that triggers a mix and the measured one are the
+same function.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ async def group_js_distance(ctx: Context, round_: Round, group: Sequence[int]) -
     """Mean pairwise Jensen-Shannon distance of the group's predictions on the probe batch.
 
     Every worker sends its log-probabilities to the others of `group`, and the distance that each
-    computed is then averaged, so that all decide alike even where some were not heard. Both are
+    computed is then averaged, so that all decide alike even if some messages were lost. Both are
     charged to the ledger, and the forward pass to the worker's time.
 
     Returns:
@@ -46,7 +50,7 @@ async def group_js_distance(ctx: Context, round_: Round, group: Sequence[int]) -
         distance = js_distance(ordered)
         if not math.isnan(distance):  # else theirs are no probabilities, and count as lost
             distances.append(distance)
-    # Who hears nobody has nobody to mix with either: there is nothing to trigger.
+    # A worker that has received nothing has nobody to mix with either: nothing is triggered.
     own = sum(distances) / len(distances) if distances else 0.0
     agreed = torch.tensor([own], dtype=torch.float64, device=mine.device)
     await average_survivors(ctx, round_, "trigger", agreed, group=group, traffic=CONTROL)

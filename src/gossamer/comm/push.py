@@ -23,7 +23,7 @@ async def push_shares(
     step: int = 0,
     coding: Coding | None = None,
 ) -> None:
-    """Keep an equal share of `mass`, push one along each of my outgoing arcs, add what comes in.
+    """Keep an equal share of `mass`, push one along each outgoing arc, and add those received.
 
     In place. A share that its receiver has not accepted is taken back, so the total over the
     workers stays what it was, whatever fails. (Only what a worker held when it crashed is gone.)

@@ -1,6 +1,6 @@
-"""The segments of an average on their way: contributions that have left, and the means of chunks.
+"""The pipeline of an average: its segments, their contributions in flight, and chunk means.
 
-A segment is cut into one chunk for each worker, its owner, who averages it.
+A segment is split into one chunk for each worker, its owner, who averages it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _AHEAD = 2  # segments whose contributions leave before the present one's are th
 
 
 def num_segments(numel: int, num_workers: int) -> int:
-    """Return into how many segments so many values are cut among so many workers."""
+    """Return the number of segments for an average of `numel` values over `num_workers`."""
     wanted = max(SEGMENTS_MAX, numel // SEGMENT_VALUES_MAX)
     return max(1, min(wanted, SEGMENT_MESSAGES_MAX // num_workers, numel // SEGMENT_VALUES_MIN))
 
@@ -48,13 +48,13 @@ class Flight:
     equals: list[bool] = field(default_factory=list)  # whether two contributions were the same
 
     def onto(self, segment: Tensor) -> Flight:
-        """The same, to be averaged in `segment`, which takes the values."""
-        places = segment.tensor_split(len(self.workers))
+        """Copy the values to `segment`, and return a flight that is averaged there."""
+        views = segment.tensor_split(len(self.workers))
         return replace(
             self,
             chunks={
-                worker: chunk.onto(place)
-                for (worker, chunk), place in zip(self.chunks.items(), places, strict=True)
+                worker: chunk.onto(view)
+                for (worker, chunk), view in zip(self.chunks.items(), views, strict=True)
             },
         )
 
@@ -68,7 +68,7 @@ class Flight:
         return True
 
     def adopt(self, owner: int, result: Tensor) -> None:
-        """Take an owner's average of its chunk, in which my contribution is."""
+        """Adopt an owner's average of its chunk, which includes this worker's contribution."""
         if self.payloads:
             self.chunks[owner].feed_back(self.payloads[owner])
         self.chunks[owner].take(result)
@@ -80,7 +80,7 @@ class Flight:
             self.chunks[owner].feed_back(sent)
 
     def give_up(self, peers: Sequence[int]) -> None:
-        """Cancel what these peers have not taken: its memory is about to be written to."""
+        """Cancel the transfers to these peers, as their memory is about to be written to."""
         for peer in peers:
             if peer in self.transfers:
                 self.transfers[peer].cancel()
@@ -119,7 +119,7 @@ class Pipeline:
         return _AHEAD + 1 if is_costly else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:
-        """The contributions of segment `index`; those up to `_AHEAD` behind it leave as well."""
+        """Send the contributions up to segment `index + _AHEAD`; return the flight of `index`."""
         for ahead in range(len(self.flights), min(index + _AHEAD + 1, len(self))):
             tag = self._tag._replace(segment=ahead)
             segment = self.segments[ahead]
@@ -128,7 +128,7 @@ class Pipeline:
         return self.flights[index]
 
     def note_equals(self) -> None:
-        """Record where two workers have contributed the same throughout.
+        """Record `EQUAL_WORK` if two workers' contributions were equal in every segment.
 
         In a part of the vector that means little: rows of an embedding that no batch has used are
         changed by weight decay alone, and so alike.
@@ -142,15 +142,15 @@ async def send_contributions(
 ) -> Flight:
     """Send each chunk of this worker's vector to its owner.
 
-    The tag names the group: workers whose views of it differ cut differently, and must not meet.
+    The tag names the group: workers whose views of it differ split differently, and must not meet.
     """
     tag = tag._replace(part=digest_of(workers, 4))
     chunks = dict(zip(workers, vector.split(len(workers)), strict=True))
-    rank = workers.index(ctx.worker)
+    position = workers.index(ctx.worker)
     payloads: dict[int, Tensor] = {}
     transfers: dict[int, Transfer] = {}
     for distance in range(1, len(workers)):
-        owner = workers[(rank + distance) % len(workers)]
+        owner = workers[(position + distance) % len(workers)]
         chunk = chunks[owner]
         payloads[owner] = chunk.source
         if chunk.pieces:
@@ -164,7 +164,7 @@ async def send_contributions(
 async def average_chunk(
     ctx: Context, flight: Flight, contributions: Mapping[int, Tensor]
 ) -> Averaged:
-    """Write to my chunk the mean of those contributions that there are, in the workers' order.
+    """Write the mean of the given contributions to this worker's chunk, in the workers' order.
 
     Each counts by the size of its worker's batches, as small ones leave more noise.
     """

@@ -34,7 +34,7 @@ def non_finite(ctx: Context, what: str) -> NonFiniteError:
 
 @contextmanager
 def encoding_errors(ctx: Context, kind: str) -> Iterator[None]:
-    """Raise `NonFiniteError` where the codec has no number for one of my values."""
+    """Raise `NonFiniteError` where the codec has no number for one of this worker's values."""
     try:
         yield
     except EncodingError as error:
@@ -77,31 +77,31 @@ class PeerView:
         else:
             coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
         self.traffic = traffic
-        self._written = coding.of(values)
+        self._vector = coding.of(values)
         self._norm_ratio_max = ctx.norm_ratio_max if is_bounded else None
         with encoding_errors(ctx, kind):
-            self.payload = self._written.encode(values)
-        self.decoded = self._written.decode(self.payload)
+            self.payload = self._vector.encode(values)
+        self.decoded = self._vector.decode(self.payload)
 
     def decode(self, payload: Tensor) -> Tensor:
         """Return a peer's values [n] as all see them. Raises `PayloadCorrupt`."""
-        theirs = self._written.read(payload)
+        theirs = self._vector.read(payload)
         check_norms(self.decoded, theirs, self._norm_ratio_max)
         return theirs
 
     def kept(self) -> Tensor | None:
         """Return the error of the encoding [n]; None where nothing is encoded."""
-        return self._written.values - self.decoded if self._written.pieces else None
+        return self._vector.values - self.decoded if self._vector.pieces else None
 
     def of_peer(self, payload: Tensor) -> Tensor:
-        """A peer's values as they look from here: mine, and the difference that payloads tell of.
+        """Return a peer's values as this worker's own plus the difference of the decoded payloads.
 
         The payload itself where it is not encoded. The difference is the same at both ends, with
         the other sign, and none where the values are equal. Raises `PayloadCorrupt`.
         """
         theirs = self.decode(payload)
-        if self._written.pieces and not theirs.is_meta:
-            theirs.sub_(self.decoded).add_(self._written.values)
+        if self._vector.pieces and not theirs.is_meta:
+            theirs.sub_(self.decoded).add_(self._vector.values)
         return theirs
 
 

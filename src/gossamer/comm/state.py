@@ -35,7 +35,7 @@ def shared_tensors(state: MethodState) -> dict[str, Tensor]:
 
 
 def state_scalars(state: MethodState) -> dict[str, Any]:
-    """Return the plain values in copies, as the worker goes on before they are written.
+    """Return the plain values in copies, as the worker continues before they are written.
 
     Raises `ConfigError` for a value that a checkpoint would not give back as it was.
     """
@@ -90,16 +90,16 @@ def with_tensors(kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, A
 
 def make_room(state: MethodState, learners: Iterable[int]) -> None:
     """Give a syncer's state a column for each of these learners."""
-    places = max(learners, default=-1) + 1
+    num_columns = max(learners, default=-1) + 1
     for name in state.by_learner:
         columns: Tensor = getattr(state, name)
-        if (missing := places - columns.shape[-1]) > 0:
+        if (missing := num_columns - columns.shape[-1]) > 0:
             more = columns.new_zeros(*columns.shape[:-1], missing)
             setattr(state, name, torch.cat([columns, more], dim=-1))
 
 
 def settle(state: MethodState, replica: Replica) -> None:
-    """Put what a state has from a file or a donor on the replica's device.
+    """Move the tensors of a state that came from a file or a donor to the replica's device.
 
     Integers are a method's counters, which it reads one by one, and stay in host memory.
     """
@@ -141,20 +141,20 @@ def below(prefix: str, named: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def progress_of(replica: Replica) -> dict[str, Any]:
-    """Return how far a replica is, as plain values."""
+    """Return a replica's steps, samples and learning rate, as plain values."""
     return {name: getattr(replica, name) for name in PROGRESS}
 
 
 def set_progress(replica: Replica, saved: Mapping[str, Any]) -> None:
-    """Set what `progress_of` gave."""
+    """Restore a replica's progress from the result of `progress_of`."""
     for name in PROGRESS:
         setattr(replica, name, saved[name])
 
 
 def put_back(replica: Replica, tensors: Mapping[str, Tensor], progress: Mapping[str, Any]) -> None:
     """Give a replica copies of its tensors and inner moments, by their names, and its progress."""
-    for name, place in tensors_by_name(replica, {}).items():
-        place.copy_(tensors[name])
+    for name, tensor in tensors_by_name(replica, {}).items():
+        tensor.copy_(tensors[name])
     set_progress(replica, progress)
     if replica.optimizer is not None:
         replica.optimizer.load_state_tensors(below("moments.", tensors))

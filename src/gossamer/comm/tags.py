@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 STATE_KINDS = ("join", "start")
-"""Kinds of messages that hand a state over, which no membership of a round is part of."""
+"""The kinds of the messages of a state transfer, which does not depend on a round's members."""
 
 QUERY = "query"
 """The kind of the messages that ask a peer whether it makes progress, and of its answers."""

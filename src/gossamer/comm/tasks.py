@@ -1,4 +1,4 @@
-"""Structured overlap: child tasks that are always joined before their parent goes on.
+"""Structured overlap: child tasks that are always joined before their parent continues.
 
 `asyncio.TaskGroup` wraps errors in groups and cancels in the order of a set; this one raises the
 first error itself and cancels in the order of starting, so that a run is the same every time.
@@ -29,7 +29,7 @@ class TaskGroup:
         return self
 
     def start(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `coroutine` beside the parent; await the returned task for its result."""
+        """Run `coroutine` concurrently with the parent; await the returned task for its result."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._children.append(task)
         return task

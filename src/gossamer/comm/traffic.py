@@ -1,4 +1,4 @@
-"""The two classes of traffic, and how every world treats them."""
+"""The two classes of traffic, and how both runtimes treat them."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from gossamer.migrations.notices import tell
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """The treatment of a message: `PAYLOAD` or `CONTROL`. Worlds look here for all that differs.
+    """The treatment of a message: `PAYLOAD` or `CONTROL`. These fields are all that differs.
 
     Args:
-        is_encoded: written by the method's codec (`comm.coding`); else sent as it is.
+        is_encoded: encoded by the method's codec (`comm.coding`); else sent as it is.
         is_scaled: charged with the bytes of the model that the recipe's `timing` describes; else
             with its own.
         may_fail: links lose and damage it by chance, as the recipe's `network` says; else only
             where its worker loses everything (`failure_unit = "worker"`).
         is_checked: NaN and infinity are refused, and the simulator finds out who writes to a
             payload on its way; else it may hold any bits.
-        goes_first: never waits behind payload. Between machines it has a connection of its own, if
+        goes_first: never waits behind payload. Between hosts it has a connection of its own, if
             it is small (`CONTROL_BYTES_MAX`).
     """
 

@@ -1,6 +1,7 @@
 """Letters: messages that no receiver waits for, and of which only the newest counts.
 
-Rules that every world keeps (`gossamer.testing` has the checks):
+Ordinary messages expire with their round, so syncers and learners use letters. Rules that both
+runtimes keep (`gossamer.testing` has the checks):
 
 - A letter is known by (sender, kind, part) and has a step number. Of each the receiver keeps the
   newest that has come and not been taken. It is taken once; what is as old or older never comes
@@ -8,8 +9,8 @@ Rules that every world keeps (`gossamer.testing` has the checks):
 - A newer one replaces an older one whose bytes have not all left, so that a slow link does not
   carry outdated letters. One that has left arrives. So letters arrive even where they are sent more
   often than the latency is long.
-- Letters belong to no round: none is refused as late, none says that its sender has gone on, and
-  nobody waits for one to be delivered.
+- Letters belong to no round: none is refused as late, none shows that its sender is in a later
+  round, and nobody waits for one to be delivered.
 - The loss of a letter is not reported, nor that of `PAYLOAD` traffic with NaN or infinity. A
   sender that relies on letters sends again.
 - A process that returns has an empty mailbox, and its letters count from the beginning.
@@ -34,7 +35,7 @@ from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
-"""The payload of letters whose note says everything."""
+"""The payload of letters that have only a note."""
 
 COUNTS = range(2**63)  # what the numbers of a note usually are
 LOST = -1  # the version of values that a syncer has lost with its disk; older than all others
@@ -58,10 +59,10 @@ def next_doublings(doublings: int, answered_s: float | None, deadline_s: float) 
 
 @dataclass(frozen=True, slots=True)
 class Letter:
-    """A letter that has come.
+    """A received letter.
 
     Args:
-        src: who sent it.
+        src: the sender's peer id.
         step: larger ones are newer.
         note: small numbers that say what the payload is; they are there without numerics too.
         payload: the receiver's own.
@@ -81,7 +82,7 @@ class Letter:
 
 
 class Mail(Protocol):
-    """One place's end of the letter service."""
+    """The interface through which a worker or syncer sends and receives letters."""
 
     def post(
         self,
@@ -101,7 +102,7 @@ class Mail(Protocol):
 
     @abstractmethod
     def dispatch_letter(self, letter: Outgoing) -> None:
-        """Take a letter on."""
+        """Start sending a letter; callers use `post`."""
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         """Take the newest letter, if one has come; does not wait."""
@@ -110,7 +111,7 @@ class Mail(Protocol):
         """Return sender, kind and part of each letter that has come and was not taken."""
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
-        """Wait, at most `timeout` seconds, until there is news after `seen`; how much there is.
+        """Wait at most `timeout` seconds until the count of news exceeds `seen`; return the count.
 
         News are letters, and workers that come or go. The first call passes 0.
         """
@@ -118,35 +119,35 @@ class Mail(Protocol):
 
 @runtime_checkable
 class LetterContext(Context, Mail, Protocol):
-    """A context of a world that has letters, and syncers beside its workers."""
+    """A context with letters, for runs that have syncers in addition to workers."""
 
     @property
     def syncers(self) -> tuple[int, ...]:
-        """Indices of the syncers, after those of the workers that the run was planned with."""
+        """Peer ids of the syncers, after those of the workers that the run was planned with."""
 
     @property
     def continues(self) -> bool:
-        """Return whether the run goes on at the very moment at which the state was saved.
+        """Return whether the run resumes at the very moment at which the state was saved.
 
-        Then what the state says of letters still holds. Else this is the first process of its
-        place, or another one has died, and what that one had sent or heard may be lost.
+        Then what the state says of letters still holds. Else this is the first process with its
+        peer id, or another one has died, and what that one had sent or received may be lost.
         """
 
     @property
     def estimates_tokens(self) -> bool:
-        """Return whether a learner that hears no count of the run's tokens estimates it.
+        """Return whether a learner that receives no count of the run's tokens estimates it.
 
         False only in the replay of a release that did not.
         """
 
     def warn_once(self, topic: str, message: str) -> None:
-        """Tell the user of something that the run goes on with; once for each topic."""
+        """Warn the user of a problem that does not end the run; once for each topic."""
 
     def spoil(self, cause: str) -> None:
         """Mark this worker's result as spoilt: it is written, and the run ends with this error."""
 
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
-        """Tell the user that a letter was invalid; once for each sender."""
+        """Warn the user that a letter was invalid; once for each sender."""
 
     def connected(self) -> tuple[int, ...]:
         """Workers that are there now, as far as is known; sorted."""
@@ -159,19 +160,19 @@ class LetterContext(Context, Mail, Protocol):
 
 
 def with_letters(ctx: Context) -> LetterContext:
-    """`ctx` as a context with letters; `ConfigError` where its world has none."""
+    """Return `ctx` as a `LetterContext`. Raises `ConfigError` if its runtime has no letters."""
     if not isinstance(ctx, LetterContext):
         raise ConfigError("methods with a syncer need a world that has letters")
     return ctx
 
 
 def payload_of(ctx: LetterContext, values: Tensor) -> Tensor:
-    """Return the payload that tells `values` in a letter from here; see `newest`."""
+    """Encode `values` as the payload of a letter from this process; see `newest`."""
     return encoded(values, _codec_of(ctx, ctx.worker))
 
 
-def _codec_of(ctx: LetterContext, place: int) -> str:
-    return ctx.encoding.codec_down if place in ctx.syncers else ctx.encoding.codec
+def _codec_of(ctx: LetterContext, peer_id: int) -> str:
+    return ctx.encoding.codec_down if peer_id in ctx.syncers else ctx.encoding.codec
 
 
 def newest(
@@ -185,7 +186,7 @@ def newest(
     coding: Coding | None = None,
     within: range = COUNTS,
 ) -> Letter | None:
-    """Take the newest letter as `Mail.poll` does; its payload is the values that it tells.
+    """Take the newest letter as `Mail.poll` does, and check and decode it.
 
     One that is damaged counts as lost: its note has not so many `numbers`, all `within` a range, or
     its payload is not of so many values as `like`, in `coding` or else the encoding of its sender.

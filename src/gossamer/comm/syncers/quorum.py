@@ -102,7 +102,7 @@ class Quorum:
 
     @property
     def closes_s(self) -> float | None:
-        """Return when it closes as things stand; None while the minimum is not reached."""
+        """Return when the request closes as things stand; None while the minimum is not reached."""
         if self._closed_s is not None or self.quorum_s is None:
             return self._closed_s
         estimate = self._estimate
@@ -111,7 +111,7 @@ class Quorum:
         return self.quorum_s + self._safety * max(0.0, slack_s)
 
     def is_closed(self, now_s: float) -> bool:
-        """Return whether it has closed by now."""
+        """Return whether the request has closed by `now_s`."""
         closes_s = self.closes_s
         return closes_s is not None and closes_s <= now_s
 

@@ -46,7 +46,7 @@ class StepTimes:
 
 
 def send_report(ctx: LetterContext, step: int, times: StepTimes) -> None:
-    """Tell every syncer that this learner has done its step number `step`."""
+    """Report to every syncer that this learner has done its step number `step`."""
     for syncer in ctx.syncers:
         ctx.post(syncer, "report", NOTHING, step=step, note=(times.median_ns(),), traffic=CONTROL)
 
@@ -61,7 +61,7 @@ def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
 
 
 class Unmerged:
-    """Warns once of a learner that trains, and of which nothing gets into a merge."""
+    """Warns once if a learner trains, but none of its work is merged."""
 
     def __init__(self, ctx: LetterContext) -> None:
         self._ctx = ctx
@@ -70,13 +70,14 @@ class Unmerged:
         self._was_merged = False
 
     def merged(self) -> None:
-        """Note that an update has come that this learner had a part in."""
+        """Note the arrival of an update that includes this learner's work."""
         self._rounds = 0
         self._was_merged = True
 
     def end_round(self, round_index: int) -> None:
         """Warn after some rounds and a deadline without a merge, or at the end without any."""
-        ctx, now_s = self._ctx, self._ctx.now()
+        ctx = self._ctx
+        now_s = self._ctx.now()
         if not self._rounds and self._was_merged:
             self._since_s = now_s
         self._rounds += 1
@@ -111,7 +112,8 @@ class MergeWatch:
 
     def merged(self, syncers: tuple[int, ...]) -> None:
         """Note a new merge from one of these syncers, which stand in for each other."""
-        now_s, before = self._ctx.now(), self._last.get(syncers, self._first)
+        now_s = self._ctx.now()
+        before = self._last.get(syncers, self._first)
         if self._steps > before.steps:  # several that are taken at once say nothing of the pace
             self._last[syncers] = _Merge(self._steps, now_s, now_s - before.time_s)
 
@@ -121,11 +123,10 @@ class MergeWatch:
         Args:
             has_merge: the learner's values include any merge, also from before this process.
         """
-        ctx, last = self._ctx, self._last.get(syncers, self._first)
-        rounds, passed_s = (
-            (self._steps - last.steps) // self._steps_per_round,
-            ctx.now() - last.time_s,
-        )
+        ctx = self._ctx
+        last = self._last.get(syncers, self._first)
+        rounds = (self._steps - last.steps) // self._steps_per_round
+        passed_s = ctx.now() - last.time_s
         is_unmerged = self._steps > 0 and not has_merge
         if rounds < _ROUNDS_WITHOUT_SYNCER and not is_unmerged:
             return
@@ -189,11 +190,11 @@ class Reports:
         self._news: int = known.get("news", 0)
         self._doublings: int = known.get("doublings", 0)  # of the deadline, for the first answer
         # By fragment: when its update was last sent, and how often that was a repetition.
-        self._told: dict[int, tuple[float, int]] = {p: (s, n) for p, s, n in known.get("told", ())}
+        self._sent: dict[int, tuple[float, int]] = {p: (s, n) for p, s, n in known.get("told", ())}
         self._events: deque[QuorumEvent] = deque()
 
     def known(self) -> dict[str, Any]:
-        """Return what the next request depends on, as plain values, between two requests."""
+        """Return the state between two requests as plain values, for a checkpoint."""
         return {
             "connected": list(self._connected),
             "steps": [list(item) for item in self._steps.items()],
@@ -202,7 +203,7 @@ class Reports:
             "sync_s": self._sync_s,
             "news": self._news,
             "doublings": self._doublings,
-            "told": [[part, *told] for part, told in self._told.items()],
+            "told": [[part, *told] for part, told in self._sent.items()],
         }
 
     def may_tell(self, part: int, *, repeats: bool) -> bool:
@@ -214,13 +215,14 @@ class Reports:
         Args:
             repeats: nothing was merged, and a learner has answered without the last update.
         """
-        now_s, repetitions = self._ctx.now(), 0
-        if repeats and part in self._told:
-            told_s, repetitions = self._told[part]
-            if now_s - told_s < self._sync_s * len(self._connected) * 2**repetitions:
+        now_s = self._ctx.now()
+        repetitions = 0
+        if repeats and part in self._sent:
+            sent_s, repetitions = self._sent[part]
+            if now_s - sent_s < self._sync_s * len(self._connected) * 2**repetitions:
                 return False
             repetitions = next_doublings(repetitions, None, self._ctx.deadline)
-        self._told[part] = (now_s, repetitions)
+        self._sent[part] = (now_s, repetitions)
         return True
 
     def estimate(self) -> Estimate:
@@ -228,9 +230,10 @@ class Reports:
         step_s = max((self._step_s.get(m, 0.0) for m in self._connected), default=0.0)
         return Estimate(step_s, self._sync_s)
 
-    def _look(self) -> None:
+    def _collect_events(self) -> None:
         """Add an event for each report, and each learner that came or left, since the last call."""
-        ctx, before = self._ctx, self._connected
+        ctx = self._ctx
+        before = self._connected
         self._connected = ctx.connected()
         self._events.extend(QuorumEvent("left", m) for m in before if m not in self._connected)
         for learner in self._connected:
@@ -258,7 +261,7 @@ class Reports:
         ctx = self._ctx
         if not self._in_step:
             await self._pace()
-        self._look()
+        self._collect_events()
         self._events.clear()
         self._counted = dict(self._steps)
         self._requested_s = ctx.now()
@@ -284,7 +287,7 @@ class Reports:
                         return event
                 if not await self._listen(None if until_s is None else until_s - ctx.now()):
                     return None
-                self._look()
+                self._collect_events()
 
         learners = await quorum.gather(request, next_event, ctx.now, self.estimate)
         return tuple(learner for learner in learners if learner in self._connected)
@@ -334,7 +337,8 @@ class Reports:
         began_s = self._ctx.now()
         answers = dict[int, Letter]()
         due_s = ctx.deadline if self._in_step else self._due_steps * self.estimate().step_s
-        asked, to_ask = list[int](), list(learners)
+        asked = list[int]()
+        to_ask = list(learners)
         while True:
             for learner in to_ask:
                 ctx.post(learner, kind, NOTHING, step=step, note=(part,), traffic=CONTROL)

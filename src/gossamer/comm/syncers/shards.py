@@ -3,17 +3,18 @@
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
 A single syncer merges all of them.
 
-`ByLearner`: each stands beside learners of its own, and all hold copies of the whole state. Each
-fragment has a syncer in charge, which gathers outer gradients from the others, merges them and
+`ByLearner`: each is at the site of learners of its own, and all hold copies of the whole state.
+Each fragment has a syncer in charge, which gathers outer gradients from the others, merges them and
 hands the result back; all take the same outer step. Over the fragments of a cycle that is an
 all-reduce by direct exchange: each syncer sends 2 (S-1)/S of the values, encoded, and all hold the
-same bits. What passes between a learner and the syncer beside it is exact.
+same bits. What passes between a learner and the syncer at its site is exact.
 
-There any syncer can do another's part. While one is away the next one serves its learners and
-merges its fragments; one that is back asks for what it has missed. Letters may be lost, and two
-syncers may for a moment both believe that they are in charge. So a result names the values that it
-is a step from, by a checksum: a syncer that holds others asks for the whole fragment, and takes
-part with weight zero until it has it. Of two copies the one with the later merge stays.
+With `ByLearner` any syncer can do another's part. While one is away the next one serves its
+learners and merges its fragments; one that is back asks for what it has missed. Letters may be
+lost, and two syncers may for a moment both believe that they are in charge. So a result names the
+values that it is a step from, by a checksum: a syncer that holds others asks for the whole
+fragment, and takes part with weight zero until it has it. Of two copies the one with the later
+merge stays.
 
 A syncer that has lost a fragment, and gets no copy from another, takes the values that a learner
 has last received (`restore`).
@@ -61,7 +62,7 @@ class Merging(Protocol):
 
 
 def in_charge(ctx: LetterContext, index: int) -> int:
-    """Return the syncer that has learner or fragment `index`: its own, or the next one there."""
+    """Return the syncer in charge of learner or fragment `index`: its own, or the next present."""
     first = index % len(ctx.syncers)
     present = {ctx.worker, *ctx.present_syncers()}
     order = ctx.syncers[first:] + ctx.syncers[:first]
@@ -77,7 +78,7 @@ async def answer_pull(
     *,
     beside: bool,
 ) -> None:
-    """Give a syncer a learner's fragment, by way of the syncer beside it where there is one.
+    """Send a learner's fragment to a syncer, through the syncer at its site if there is one.
 
     Args:
         values: [P] as they were last received, and as they are now. Where there is a codec the
@@ -110,7 +111,7 @@ async def answer_restore(
 
     Args:
         received: [P].
-        note: their version, and the tokens of all learners as last heard.
+        note: their version, and the tokens of all learners as last received.
     """
     payload = await ctx.compute(gather, received, part.slices)
     ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
@@ -129,7 +130,7 @@ class ByFragment:
         return syncers[part.index % len(syncers)] == self._ctx.worker
 
     def learners(self) -> tuple[int, ...]:
-        """Return the learners that this syncer tells of merges."""
+        """Return the learners that this syncer sends its merges to."""
         return tuple(sorted({*self._ctx.connected(), *self._ctx.joining()}))
 
     async def answer(self, learner: int, part: Fragment) -> Letter | None:
@@ -165,14 +166,16 @@ class ByFragment:
 
     async def received(self, learner: int, part: Fragment) -> Letter | None:
         """Take a learner's newest `answer_restore`, if one has come."""
-        ctx, like = self._ctx, self._state.point[: part.numel]
+        ctx = self._ctx
+        like = self._state.point[: part.numel]
         return await newest_vector(
             ctx, learner, "received", numbers=2, like=like, part=part.index, coding=AS_IS
         )
 
     def restore(self, part: Fragment, received: Letter) -> None:
         """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
-        state, version = self._state, received.note[0]
+        state = self._state
+        version = received.note[0]
         if version > int(state.versions[part.index]):
             scatter(state.point, part.slices, received.payload)
             scatter(state.momentum, part.slices, torch.zeros_like(received.payload))
@@ -183,10 +186,10 @@ class ByFragment:
         return delta
 
     async def hand_on(self, part: Fragment, step: int) -> None:
-        """Tell the other syncers what has come of a global step, once it is saved."""
+        """Send the result of a global step to the other syncers, once it is saved."""
 
     async def serve(self) -> None:
-        """Do what other syncers wait for; called before each wait of this one."""
+        """Handle the letters that other syncers wait on; called before each wait of this one."""
 
 
 class ByLearner(ByFragment):
@@ -196,7 +199,7 @@ class ByLearner(ByFragment):
 
     Args:
         take_step: takes the outer step on a fragment of the state.
-        tell: tells this syncer's learners of a fragment, as of a global step.
+        tell: sends a fragment to this syncer's learners, as of a global step.
     """
 
     def __init__(
@@ -211,7 +214,7 @@ class ByLearner(ByFragment):
         super().__init__(ctx, state)
         self._fragments = fragments
         self._take_step = take_step
-        self._tell = tell
+        self._broadcast = tell
         self._encoding = replace(ctx.encoding, codec=ctx.encoding.codec_across)
         self._coding = Coding(self._encoding.codec)
         self._marks: dict[int, int] = {}  # by fragment, where known: see `_mark`
@@ -247,7 +250,7 @@ class ByLearner(ByFragment):
         return torch.cat([gather(state.point, part.slices), gather(state.momentum, part.slices)])
 
     def _mark(self, part: Fragment) -> int:
-        """Return a number that two copies share where they hold the same bits of a fragment."""
+        """Return a checksum of a fragment's values, momentum and version, to compare copies."""
         if part.index not in self._marks:
             found = checksum(self._content(part)) * 1_000_003 + self._version(part)
             self._marks[part.index] = found % _MARKS
@@ -261,10 +264,12 @@ class ByLearner(ByFragment):
     # ------------------------------------------------------------------------ what it merges itself
 
     async def answer(self, learner: int, part: Fragment) -> Letter | None:
-        ctx, home = self._ctx, in_charge(self._ctx, learner)
+        ctx = self._ctx
+        home = in_charge(self._ctx, learner)
         if home == ctx.worker:
             return await super().answer(learner, part)
-        like, coding = self._state.point[: part.numel], self._coding
+        like = self._state.point[: part.numel]
+        coding = self._coding
         share = await newest_vector(
             ctx, home, "share", numbers=5, like=like, part=learner, coding=coding
         )
@@ -316,8 +321,9 @@ class ByLearner(ByFragment):
         return self._mark(part), self._coding.of(nothing).encode(nothing)
 
     async def hand_on(self, part: Fragment, step: int) -> None:
-        state, p = self._state, part.index
-        if self._result is None:  # nobody was in it; learners in step wait to hear just that
+        state = self._state
+        p = part.index
+        if self._result is None:  # nobody was in it; learners in step wait for just that news
             self._result = await self._ctx.compute(self._empty_result, part)
         else:
             self._marks.pop(p, None)
@@ -336,7 +342,8 @@ class ByLearner(ByFragment):
 
     async def _relay(self, learner: int, part: Fragment) -> None:
         """Pass a learner's outer gradient on to the syncer that has asked for it."""
-        ctx, like = self._ctx, self._state.point[: part.numel]
+        ctx = self._ctx
+        like = self._state.point[: part.numel]
         given = await newest_vector(ctx, learner, "relayed", numbers=4, like=like, part=part.index)
         if given is None or given.note[3] not in self._others():
             return
@@ -372,10 +379,10 @@ class ByLearner(ByFragment):
             state.merged_in[p, is_in] = state.versions[p] = merged.step
             state.merged_tokens[p, is_in] = torch.tensor(tokens, device="cpu")[is_in]
             self._marks.pop(p, None)
-        await self._tell(part, merged.step)
+        await self._broadcast(part, merged.step)
 
     def _ask(self, part: Fragment, syncers: Sequence[int]) -> None:
-        """Tell syncers which merge of a fragment is the newest here; see `_compare`."""
+        """Send syncers the version of this copy of a fragment; see `_compare`."""
         step = round(self._ctx.now() * 1e9)  # the newest counts, also after a restart
         for syncer in syncers:
             self._ctx.post(
@@ -405,7 +412,8 @@ class ByLearner(ByFragment):
 
     async def _adopt(self, syncer: int, part: Fragment) -> None:
         """Take another syncer's copy of a fragment where it has a later merge."""
-        state, p = self._state, part.index
+        state = self._state
+        p = part.index
         learners = state.merged_in.shape[1]
         like = state.point.new_empty(2 * part.numel)
         whole = await newest_vector(
@@ -420,4 +428,4 @@ class ByLearner(ByFragment):
         state.merged_in[p] = torch.tensor(whole.note[:learners], device="cpu")
         state.merged_tokens[p] = torch.tensor(whole.note[learners:], device="cpu")
         self._marks.pop(p, None)
-        await self._tell(part, whole.step)
+        await self._broadcast(part, whole.step)

@@ -1,10 +1,10 @@
 """Rounds that all learners share: equal parts of the tokens that a run is to train on.
 
 With `[train] tokens` a run ends when its learners have trained on so many tokens together, however
-many learners there are and however many steps each does. Learners tell the syncers after each step
-what they have trained on since they came; each syncer adds that up, and tells the sum to all.
+many learners there are and however many steps each does. Learners report to the syncers after each
+step what they have trained on since they came; each syncer adds that up, and broadcasts the sum.
 Learners do not wait for the sum: one that receives it late trains a little longer. One that
-hears none for long estimates it, so that its rounds end, and it can be saved and stopped.
+receives none for long estimates it, so that its rounds end, and it can be saved and stopped.
 """
 
 from __future__ import annotations
@@ -13,17 +13,18 @@ from gossamer.comm.syncers.letters import NOTHING, LetterContext, newest
 from gossamer.comm.traffic import CONTROL
 
 _LEFT = "left"  # under which a count has the tokens of learners that are gone
-_ROUNDS_UNTOLD = 2  # before a learner estimates the sum: a step may take longer than the deadline
+# Before a learner estimates the sum: a step may take longer than the deadline.
+_ROUNDS_WITHOUT_TOTAL = 2
 
 
 class SharedRounds:
-    """A learner's part in the count.
+    """A learner's side of the run's token count, which decides when its rounds end.
 
     Args:
         tokens: of the whole run.
-        trained: on by all learners together, as was heard before.
-        told: own tokens and steps, as this learner has told them since it came; then its tokens,
-            steps and milliseconds when the last sum came. Kept up to date.
+        trained: tokens of all learners together, as last received.
+        told: own tokens and steps, as this learner has reported them since it joined; then its
+            tokens, steps and milliseconds when the last sum came. Kept up to date.
         inner_steps: H.
     """
 
@@ -36,11 +37,11 @@ class SharedRounds:
         self._told = told
         self._inner_steps = inner_steps
         if not told[2:]:
-            self._note_heard()
-        self._place_schedule()
+            self._note_total_received()
+        self._update_schedule()
 
     def add(self, tokens: int) -> None:
-        """Tell of a step on so many tokens, and hear what all have done."""
+        """Report a step on `tokens` tokens to the syncers, and read their newest total."""
         ctx = self._ctx
         self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + 1
         for syncer in ctx.syncers:
@@ -48,7 +49,7 @@ class SharedRounds:
             told = newest(ctx, syncer, "total", numbers=1)
             if told is not None:
                 self.trained = max(self.trained, told.note[0])
-                self._note_heard()
+                self._note_total_received()
         if self._estimate() > self.trained:
             ctx.warn_once(
                 "untold",
@@ -56,25 +57,25 @@ class SharedRounds:
                 f"than {ctx.deadline:g} s: the syncer is away, or the link to it is broken. Until "
                 f"it comes, the worker takes all others to train as much as it does",
             )
-        self._place_schedule()
+        self._update_schedule()
 
-    def _note_heard(self) -> None:
+    def _note_total_received(self) -> None:
         if self._ctx.estimates_tokens:
             self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
 
     def _estimate(self) -> int:
-        """Return the tokens of all: as heard, plus the planned learners' since, if that is long."""
+        """Return the last total received; if it is old, plus an estimate of the tokens since."""
         ctx = self._ctx
         if not ctx.estimates_tokens:
             return self.trained
         own, steps, own_then, steps_then, then_ms = self._told
-        is_long = steps - steps_then >= _ROUNDS_UNTOLD * self._inner_steps
+        is_long = steps - steps_then >= _ROUNDS_WITHOUT_TOTAL * self._inner_steps
         if is_long and ctx.now() - then_ms / 1000 > ctx.deadline:
             return self.trained + (own - own_then) * ctx.num_workers
         return self.trained
 
-    def _place_schedule(self) -> None:
-        """Let the learning rate follow the run: own steps say nothing of when it ends."""
+    def _update_schedule(self) -> None:
+        """Advance the learning rate's schedule by the run's tokens, as they decide when it ends."""
         self._ctx.replica.share_of_run = min(1.0, self._estimate() / self._tokens)
 
     def is_over(self, round_index: int) -> bool:
@@ -92,11 +93,11 @@ class SharedRounds:
 
 
 class Tally:
-    """A syncer's count.
+    """A syncer's count of the tokens of all learners.
 
     Args:
         trained: tokens by learner, those of learners that are gone under a name of their own. Kept
-            up to date, so that a syncer which saves it goes on with it.
+            up to date, so that a syncer which saves it resumes with it.
     """
 
     def __init__(self, ctx: LetterContext, trained: dict[str, int]) -> None:
@@ -106,12 +107,13 @@ class Tally:
         self._at_least = 0
 
     def raise_to(self, total: int) -> None:
-        """Count at least a sum that a learner has heard before this syncer lost its state."""
+        """Count at least `total`, which a learner received before this syncer lost its state."""
         self._at_least = max(self._at_least, total)
 
     def update(self) -> None:
-        """Take what learners have told, and tell them the sum where it has grown."""
-        ctx, trained = self._ctx, self._trained
+        """Read the learners' reports, and broadcast the total if it has grown."""
+        ctx = self._ctx
+        trained = self._trained
         connected = {str(learner): learner for learner in ctx.connected()}  # JSON has no numbers
         for name in [name for name in trained if name != _LEFT and name not in connected]:
             self._close(name)
@@ -123,7 +125,7 @@ class Tally:
                 self._close(name)
             trained[name] = letter.note[0]
         total = sum(trained.values())
-        # When all that are here have told theirs, the rest is of learners that are gone.
+        # When all that are here have reported theirs, the rest is of learners that are gone.
         if total < self._at_least and connected.keys() <= trained.keys():
             trained[_LEFT] = trained.get(_LEFT, 0) + self._at_least - total
             total = self._at_least
