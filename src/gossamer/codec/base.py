@@ -25,13 +25,13 @@ class Codec(Protocol):
 
     @property
     def name(self) -> str:
-        """Return its name in recipes, such as "int4" or "topk:0.01"; `codec_of` reads it."""
+        """Return the name in recipes, such as "int4" or "topk:0.01"; `codec_of` reads it."""
 
     def num_bytes(self, numel: int) -> int:
         """Bytes of a payload of `numel` values."""
 
     def encode(self, values: Tensor) -> Tensor:
-        """`values` [n] as a uint8 payload [num_bytes(n)], of its own; `values` are kept.
+        """Return `values` [n] as a new uint8 payload [num_bytes(n)]; `values` are kept.
 
         On tensors without storage, a payload without storage. Raises `EncodingError` where a value
         is not finite, or larger than the encoding can hold.
@@ -74,12 +74,12 @@ def check_payload(payload: Tensor, numel: int, codec: Codec) -> None:
 
 
 def as_bytes(values: Tensor) -> Tensor:
-    """The memory of a contiguous tensor as uint8 [bytes]; a view."""
+    """Return a uint8 view [bytes] of a contiguous tensor's memory."""
     return values.reshape(-1).view(torch.uint8)
 
 
 def from_bytes(payload: Tensor, dtype: torch.dtype) -> Tensor:
-    """The numbers that `as_bytes` gave, in a tensor of their own.
+    """Return the bytes of a payload as numbers of `dtype`, in new memory.
 
     A copy, because a part of a payload need not begin where a number of `dtype` may.
     """

@@ -1,4 +1,4 @@
-"""Few bits a value, and a scale for each block: integers, and a 4-bit float.
+"""Block codecs: integers or a 4-bit float for each value, and a scale for each block.
 
 A payload is all scales, then all codes; within a byte the first value has the lowest bits. Each
 block is scaled by its largest magnitude, so that one outlier costs precision in its block only.
@@ -42,7 +42,7 @@ class BlockCodec:
 
     @abstractmethod
     def scales_of(self, largest: Tensor) -> Tensor:
-        """The scale, fp32, of blocks with these largest magnitudes; representable as it is kept."""
+        """Return fp32 scales for blocks with these largest magnitudes, exact in `scale_dtype`."""
 
     @abstractmethod
     def codes_of(self, rows: Tensor, scales: Tensor) -> Tensor:
@@ -53,7 +53,7 @@ class BlockCodec:
         """The value of each code at scale 1, fp32 [2^bits]."""
 
     def num_bytes(self, numel: int) -> int:
-        """`bits` a value, rounded up to a byte at the end, and a scale a block."""
+        """Return a payload's size: `bits` a value, rounded up to a byte, and a scale a block."""
         num_blocks = -(-numel // self.block)
         return num_blocks * self.scale_dtype.itemsize + -(-numel * self.bits // 8)
 
@@ -96,7 +96,7 @@ class BlockCodec:
         """The error bound by value, shape of `rows`, in exact arithmetic."""
 
     def _rows(self, values: Tensor) -> Tensor:
-        """`values` as fp32 [blocks, block], the last row filled up with zeros."""
+        """Return `values` as fp32 [blocks, block], the last row filled up with zeros."""
         missing = -values.numel() % self.block
         padded = torch.nn.functional.pad(values, (0, missing)) if missing else values
         return padded.to(torch.float32).view(-1, self.block)
@@ -176,20 +176,20 @@ class E3M0Codec(BlockCodec):
 
 
 def _packed(codes: Tensor, bits: int) -> Tensor:
-    """Codes [n], n a multiple of 8, as bytes."""
+    """Pack codes [n] into bytes; n is a multiple of 8."""
     if bits == 8:
         return codes
     groups = codes.view(-1, 8 // bits)
     packed = groups[:, 0].clone()
-    for place in range(1, 8 // bits):
-        packed |= groups[:, place] << (place * bits)
+    for position in range(1, 8 // bits):
+        packed |= groups[:, position] << (position * bits)
     return packed
 
 
 def _unpacked(packed: Tensor, bits: int) -> Tensor:
-    """Return the values that `_packed` was given."""
+    """Unpack bytes into codes of `bits` each; the inverse of `_packed`."""
     if bits == 8:
         return packed
     mask = (1 << bits) - 1
-    places = [(packed >> (place * bits)) & mask for place in range(8 // bits)]
-    return torch.stack(places, dim=1).reshape(-1)
+    columns = [(packed >> (position * bits)) & mask for position in range(8 // bits)]
+    return torch.stack(columns, dim=1).reshape(-1)

@@ -1,4 +1,4 @@
-"""Values rounded one by one to a floating-point format."""
+"""Codecs that round each value to a floating-point format."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class FloatCodec:
         out.copy_(payload.view(self.dtype) if is_aligned else from_bytes(payload, self.dtype))
 
     def error_bound(self, values: Tensor) -> Tensor:
-        """Half a unit in the last place: 2^-24, 2^-8 or 2^-11 of the value; 0 for fp32 of fp32."""
+        """Return the rounding error: 2^-24, 2^-8 or 2^-11 of the value; 0 for fp32 of fp32."""
         if values.dtype is self.dtype:
             return torch.zeros_like(values)
         return (values.abs() * _UNIT_ROUNDOFF[self.dtype]).clamp_min(_TINY[self.dtype])

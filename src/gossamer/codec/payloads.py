@@ -23,7 +23,7 @@ def is_sparse(name: str) -> bool:
 
 
 def encoded(values: Tensor, name: str) -> Tensor:
-    """The payload of `values`; `values` themselves where there is no codec."""
+    """Return the payload of `values`; `values` themselves where there is no codec."""
     return values if name == PLAIN else codec_of(name).encode(values)
 
 

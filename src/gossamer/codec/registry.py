@@ -14,14 +14,15 @@ from gossamer.errors import ConfigError, nearest
 
 _FLOATS = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 _INTEGERS = {"int8": 8, "int4": 4, "int2": 2, "int1": 1}
-_BLOCK, _BLOCK_E3M0 = 1024, 256
+_BLOCK = 1024
+_BLOCK_E3M0 = 256
 
 CODECS = (*_FLOATS, *_INTEGERS, "e3m0", "topk")
 
 
 @functools.lru_cache(maxsize=64)
 def codec_of(text: str) -> Codec:
-    """The codec that a recipe calls `text`: a name, or NAME:NUMBER.
+    """Return the codec that a recipe calls `text`: a name, or NAME:NUMBER.
 
     Raises `ConfigError` naming what is allowed.
     """

@@ -1,4 +1,4 @@
-"""The largest values alone, with their places."""
+"""The top-k codec: only the largest values are sent, with their indices."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _INT32_MAX = 2**31 - 1
 class TopKCodec:
     """The `share` of values that are largest in magnitude, exactly; the others are decoded as 0.
 
-    Places come first, ascending, in four bytes (eight where the vector is longer than 2^31 - 1),
-    then fp32 values. Of equal magnitudes the first places are kept. What is left out is meant to be
+    Indices come first, ascending, in four bytes (eight where the vector is longer than 2^31 - 1),
+    then fp32 values. Of equal magnitudes the first ones are kept. What is left out is meant to be
     sent later: see `Coding.residual`.
 
     Source: S. Stich et al., "Sparsified SGD with Memory", NeurIPS 2018, arXiv:1809.07599.
@@ -29,15 +29,15 @@ class TopKCodec:
     share: float
 
     def num_kept(self, numel: int) -> int:
-        """At least one of a vector that is not empty."""
+        """Return how many values are kept: at least one of a vector that is not empty."""
         return min(numel, max(1, math.ceil(self.share * numel)))
 
     def num_bytes(self, numel: int) -> int:
-        """8 a value that is kept."""
-        return self.num_kept(numel) * (self._place_dtype(numel).itemsize + 4)
+        """Return a payload's size: an index and four bytes for each value that is kept."""
+        return self.num_kept(numel) * (self._index_dtype(numel).itemsize + 4)
 
     @staticmethod
-    def _place_dtype(numel: int) -> torch.dtype:
+    def _index_dtype(numel: int) -> torch.dtype:
         return torch.int32 if numel <= _INT32_MAX else torch.int64
 
     def encode(self, values: Tensor) -> Tensor:
@@ -46,11 +46,11 @@ class TopKCodec:
         numel = values.numel()
         if values.is_meta or numel == 0:
             return values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
-        places = self._places(values.abs())
-        kept = values[places].to(torch.float32)
-        return torch.cat([as_bytes(places.to(self._place_dtype(numel))), as_bytes(kept)])
+        indices = self._indices(values.abs())
+        kept = values[indices].to(torch.float32)
+        return torch.cat([as_bytes(indices.to(self._index_dtype(numel))), as_bytes(kept)])
 
-    def _places(self, magnitudes: Tensor) -> Tensor:
+    def _indices(self, magnitudes: Tensor) -> Tensor:
         threshold = self._threshold(magnitudes)
         is_kept = magnitudes > threshold
         ties = torch.nonzero(magnitudes == threshold).reshape(-1)
@@ -64,26 +64,26 @@ class TopKCodec:
         return magnitudes.kthvalue(numel - self.num_kept(numel) + 1).values
 
     def decode(self, payload: Tensor, out: Tensor) -> None:
-        """See `Codec`. Places that are not ascending, or beyond the end, are an `EncodingError`."""
+        """See `Codec`. Indices that are not ascending, or too large, raise `EncodingError`."""
         check_payload(payload, out.numel(), self)
         if out.is_meta or out.numel() == 0:
             return
-        dtype = self._place_dtype(out.numel())
+        dtype = self._index_dtype(out.numel())
         split = self.num_kept(out.numel()) * dtype.itemsize
-        places = from_bytes(payload[:split], dtype).long()
-        inside = int(places[0]) >= 0 and int(places[-1]) < out.numel()
-        if not inside or not bool((places.diff() > 0).all()):
+        indices = from_bytes(payload[:split], dtype).long()
+        inside = int(indices[0]) >= 0 and int(indices[-1]) < out.numel()
+        if not inside or not bool((indices.diff() > 0).all()):
             raise EncodingError(f"{self.name}: places in the payload are not ascending")
         out.zero_()
-        out[places] = from_bytes(payload[split:], torch.float32).to(out.dtype)
+        out[indices] = from_bytes(payload[split:], torch.float32).to(out.dtype)
 
     def error_bound(self, values: Tensor) -> Tensor:
-        """0 for what is kept (in fp32), the value itself for what is not."""
+        """Return the error: 0 for a value that is kept (in fp32), else the value itself."""
         if values.numel() == 0:
             return torch.zeros_like(values)
         magnitudes = values.abs()
         is_kept = torch.zeros_like(values, dtype=torch.bool)
-        is_kept[self._places(magnitudes)] = True
+        is_kept[self._indices(magnitudes)] = True
         rounded = torch.zeros_like(values)
         if values.dtype is torch.float64:
             rounded = (magnitudes * 2.0**-24).clamp_min(2.0**-150)

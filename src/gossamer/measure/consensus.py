@@ -29,7 +29,8 @@ def l2_consensus(parameters: Tensor | Sequence[Tensor]) -> float:
     By the O(M P) form 2/(M - 1) sum_i ||theta_i - mean||^2, in fp64, a block of columns at a time.
     One worker gives 0. NaN or infinity in the parameters gives NaN: nothing is hidden.
     """
-    num_workers, numel = len(parameters), len(parameters[0])
+    num_workers = len(parameters)
+    numel = len(parameters[0])
     if num_workers < 2:
         return 0.0
     width = max(1, _BLOCK_ELEMENTS // num_workers)

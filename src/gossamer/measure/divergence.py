@@ -35,7 +35,7 @@ def js_distance(log_probs: Sequence[Tensor]) -> float:
 
 
 def js_distance_matrix(log_probs: Sequence[Tensor]) -> Tensor:
-    """[M, M] fp64 on the CPU: mean over tokens of sqrt(JSD) per pair; symmetric, diagonal 0."""
+    """Return each pair's mean of sqrt(JSD) over tokens: [M, M], fp64, on the CPU, symmetric."""
     num_workers = len(log_probs)
     sums = torch.zeros(num_workers, num_workers, dtype=torch.float64, device="cpu")
     num_tokens = _check(log_probs)

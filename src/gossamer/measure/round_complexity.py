@@ -50,7 +50,7 @@ GROWTHS = {
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """The needs of one method.
+    """The rounds and communication that one method needs for the optimal rate.
 
     Args:
         rounds: R_min.
@@ -91,7 +91,7 @@ class RoundPlan:
 
 
 def plan_rounds(samples: float, workers: int) -> RoundPlan:
-    """R_min of every method. Raises `ConfigError` where there are fewer samples than workers."""
+    """Return R_min of every method. Raises `ConfigError` for fewer samples than workers."""
     if workers < 1:
         raise ConfigError(f"workers: at least 1 needed; got {workers}")
     if not samples >= workers or samples == float("inf"):

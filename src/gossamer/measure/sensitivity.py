@@ -43,17 +43,17 @@ class BlockSensitivity:
 
 @dataclass(frozen=True, slots=True)
 class SensitivityResult:
-    """Rows in the order of the blocks that were given."""
+    """The sensitivity of each block, in the order in which the blocks were given."""
 
     baseline_js: float
     rows: tuple[BlockSensitivity, ...]
 
     def by_drop(self) -> tuple[BlockSensitivity, ...]:
-        """Largest drop first; ties in the order of the blocks."""
+        """Return the rows, largest drop first; ties in the order of the blocks."""
         return tuple(sorted(self.rows, key=lambda row: -row.drop))
 
     def by_drop_per_parameter(self) -> tuple[BlockSensitivity, ...]:
-        """Largest drop per parameter first; ties in the order of the blocks."""
+        """Return the rows, largest drop per parameter first; ties in the order of the blocks."""
         return tuple(sorted(self.rows, key=lambda row: -row.drop_per_parameter))
 
     def to_dict(self) -> dict[str, object]:
@@ -85,7 +85,7 @@ def rank_blocks(
     complement: bool = True,
     progress: Progress | None = None,
 ) -> SensitivityResult:
-    """Measure every block. `parameters` [M, P] are only read.
+    """Measure the sensitivity of every block. `parameters` [M, P] are only read.
 
     Args:
         parameters: the workers' flat vectors, at least two.
@@ -126,7 +126,7 @@ def rank_blocks(
 
 
 def propose_subset(result: SensitivityResult, share: float) -> tuple[Block, ...]:
-    """The blocks to mix for at most `share` (0 to 1) of the parameters, best first.
+    """Return the blocks to mix for at most `share` (0 to 1) of the parameters, best first.
 
     Greedy by drop per parameter: a block that does not fit is passed over, and one whose averaging
     does not lower the distance is never taken.

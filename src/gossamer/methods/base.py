@@ -1,6 +1,6 @@
 """The base of all methods: hyperparameters, a state, and one async loop per worker.
 
-A method file reads like its paper's algorithm box. It touches the world through `Context` only.
+A method file reads like its paper's algorithm box. It does everything through `Context`.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class Method(Settings):
         return {"name": self.name, **self.model_dump(mode="json", exclude=unused)}
 
     def encoding(self, state: MethodState) -> Encoding:
-        """Return how the process that goes on from `state` encodes what it sends."""
+        """Return the encoding of payloads for a process that starts or resumes from `state`."""
         sends = self.sends or Sends()
         wanted = is_sparse(self.codec) if self.error_feedback is None else self.error_feedback
         residuals = state.residuals if wanted and sends.averages else None
@@ -180,11 +180,11 @@ class Method(Settings):
 
     @property
     def num_syncers(self) -> int:
-        """Places beside the workers that gather and hand out; most methods need none."""
+        """Return the number of syncers, servers that merge the workers' results; mostly 0."""
         return 0
 
     def places_beside(self, num_workers: int) -> tuple[tuple[int, int], ...]:
-        """Return each worker with the syncer at its site, where there is one."""
+        """Return the pairs of a worker and the syncer at its site, if there are any."""
         return ()
 
     @property
@@ -196,11 +196,11 @@ class Method(Settings):
         return False
 
     def init_syncer(self, replica: Replica, num_workers: int) -> MethodState:
-        """A syncer's state before the first round; `replica` has the workers' start values."""
+        """Return a syncer's state before the first round; `replica` has the start values."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
-        """One syncer's loop, without end; `ctx.checkpoint(state)` makes what it did durable."""
+        """Run one syncer's endless loop; `ctx.checkpoint(state)` makes its merges durable."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
 
     def syncer_parts(
@@ -291,7 +291,7 @@ def training_of(method: Method, training: Training) -> Training:
 
 
 def outer_learning_rate(default: float = 0.7) -> Any:
-    """The outer learning rate, a hyperparameter that comparisons share."""
+    """Return the field of the outer learning rate, a hyperparameter that comparisons share."""
     return Field(
         default,
         gt=0,
@@ -301,7 +301,7 @@ def outer_learning_rate(default: float = 0.7) -> Any:
 
 
 def outer_momentum(default: float = 0.9) -> Any:
-    """The outer Nesterov momentum, a hyperparameter that comparisons share."""
+    """Return the field of the outer momentum, a hyperparameter that comparisons share."""
     return Field(
         default,
         ge=0,
@@ -312,7 +312,7 @@ def outer_momentum(default: float = 0.9) -> Any:
 
 
 def state_of(kind: type[S], state: MethodState) -> S:
-    """`state` as the method's own type; a `ConfigError` where it is another method's."""
+    """Return `state` as the method's own type. Raises `ConfigError` if it is of another."""
     if not isinstance(state, kind):
         raise ConfigError(f"state of {type(state).__qualname__} given, {kind.__qualname__} needed")
     return state

@@ -36,9 +36,9 @@ Departures  Where K = M learners wait for the update when it is due (`waits`): t
             A merge has fewer than K learners where fewer are there, or answer within the deadline.
             Buffers are each learner's.
 
-Syncers     one, or several that divide the fragments. Or, as in the paper, one beside each learner:
-            `syncers` = M, `syncers_divide` = "learners", `codec` = "int4". They all-reduce outer
-            gradients, and hold copies of one state (`gossamer.comm.syncers.shards`).
+Syncers     one, or several that divide the fragments. Or, as in the paper, one at each learner's
+            site: `syncers` = M, `syncers_divide` = "learners", `codec` = "int4". They all-reduce
+            outer gradients, and hold copies of one state (`gossamer.comm.syncers.shards`).
 
 Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equal speeds
             itself with one syncer, where several divide the learners and there is no codec
@@ -51,7 +51,7 @@ Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a rep
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
             it has it, so that no token is merged twice. When the syncer dies learners train on; it
-            returns with its last checkpoint, made before each broadcast, and tells all of it. One
+            returns with its last checkpoint, made before each broadcast, and repeats that. One
             that has lost its checkpoints takes what a learner has last received, with v = 0. A
             learner that ends after rounds without any merge spoils the run's result. Where
             syncers divide the learners, the next one does the work of one that is away. A
@@ -127,7 +127,7 @@ class LearnerState(MethodState):
         step_times: seconds of the last steps.
         step: own steps so far.
         owner: whose counters these are; another worker's after a donation.
-        trained: tokens of all learners together, as last heard, where the run ends by them.
+        trained: tokens of all learners together, as last received, where the run ends by them.
         told: see `SharedRounds`.
     """
 
@@ -151,7 +151,7 @@ class SyncerState(MethodState):
 
     `merged_in` (its version) and `merged_tokens` [fragments, M] are of the last merge that a
     learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
-    the fragment of the last merge: a state is saved before anybody is told of it.
+    the fragment of the last merge: a state is saved before it is broadcast.
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -284,7 +284,7 @@ class DecoupledDiLoCo(Method):
                 raise ConfigError(f"method.{name}: at most {most}, {what}; got {value}")
 
     def cut(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
-        """The model's fragments."""
+        """Return the model's fragments."""
         most = most_fragments(layout, scheme=self.fragmentation)
         count = self.fragments or min(PAPER_FRAGMENTS, self.inner_steps, most)
         return fragments_of(layout, count, scheme=self.fragmentation)
@@ -312,7 +312,7 @@ class DecoupledDiLoCo(Method):
         learner = _Learner(self, with_letters(ctx), state_of(LearnerState, state), copy)
         kept = "lost"  # what becomes of tokens that no merge has had
         if not learner.ctx.continues:
-            await learner.receive()  # a donor's state is as old as its way was long
+            await learner.receive()  # updates may have been merged during the state transfer
         try:
             async for round_ in ctx.rounds(learner.state):
                 async with ctx.task_group() as tasks:
@@ -327,7 +327,8 @@ class DecoupledDiLoCo(Method):
             ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
 
     def init_syncer(self, replica: Replica, num_workers: int) -> SyncerState:
-        start, count = replica.parameters, len(self.cut(replica.layout))
+        start = replica.parameters
+        count = len(self.cut(replica.layout))
         return SyncerState(
             point=start.clone(),
             momentum=start.new_zeros(start.shape),
@@ -343,7 +344,8 @@ class DecoupledDiLoCo(Method):
         return {f"fragment-{f.index}-{versions[f.index]}": f.slices for f in self.cut(layout)}
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
-        ctx, state = with_letters(ctx), state_of(SyncerState, state)
+        ctx = with_letters(ctx)
+        state = state_of(SyncerState, state)
         fragments = self.cut(ctx.replica.layout)
         schedule = Schedule(len(fragments), self.inner_steps)
         shards = self._shards(ctx, state, fragments)
@@ -362,7 +364,7 @@ class DecoupledDiLoCo(Method):
             meanwhile=meanwhile,
             known=state.reports if ctx.continues else {},
         )
-        # What else a process that has died had told may be lost, too.
+        # The other updates that a dead process had sent may be lost, too.
         untold = state.newest if ctx.continues else None
         for part in fragments if state.step else ():
             if shards.merges(part) and untold in (None, part.index):
@@ -400,7 +402,7 @@ class DecoupledDiLoCo(Method):
                 continue
             state.reports = reports.known()
             state.newest = due
-            await ctx.checkpoint(state)  # before anybody is told: what is merged stays merged
+            await ctx.checkpoint(state)  # before the broadcast, so that no merge is undone
             await shards.hand_on(part, state.step)
             await self._broadcast(ctx, state, shards, part, state.step)
 
@@ -459,7 +461,7 @@ class DecoupledDiLoCo(Method):
         for answer in answers:
             version, steps, tokens = answer.note
             weight = token_weight(tokens, steps)
-            # Who has not received the merge that it was last in would be counted twice.
+            # A learner that has not received the last merge it was in would be counted twice.
             if weight > 0 and version >= int(state.merged_in[p, answer.src]):
                 deltas.append(answer.payload)
                 weights.append(weight)
@@ -476,7 +478,7 @@ class DecoupledDiLoCo(Method):
         return merged
 
     def _is_plain(self, slot: Slot) -> bool:
-        """Return whether a tensor is averaged plainly."""
+        """Return whether a tensor is merged by the plain weighted average."""
         if self.merge == "average":
             return True
         if self.averaged == EMBEDDINGS and slot.is_embedding:
@@ -496,21 +498,23 @@ class DecoupledDiLoCo(Method):
     async def _broadcast(
         self, ctx: LetterContext, state: SyncerState, shards: ByFragment, part: Fragment, step: int
     ) -> None:
-        """Tell the syncer's learners of a fragment, as of a global step."""
-        p, version = part.index, int(state.versions[part.index])
+        """Send a fragment to the syncer's learners, as of a global step."""
+        p = part.index
+        version = int(state.versions[part.index])
         if version == LOST:
             return
         payload = await ctx.compute(lambda: payload_of(ctx, gather(state.point, part.slices)))
         learners = shards.learners()
         make_room(state, learners)
-        merged_in, merged_tokens = state.merged_in[p].tolist(), state.merged_tokens[p].tolist()
+        merged_in = state.merged_in[p].tolist()
+        merged_tokens = state.merged_tokens[p].tolist()
         for learner in learners:
             note = (version, merged_in[learner], merged_tokens[learner])
             ctx.post(learner, "update", payload, step=step, part=p, note=note)
 
 
 class _Learner:
-    """One learner: its steps, and the answers of its host to the syncers.
+    """One learner: its training steps, and its answers to the syncers' pulls.
 
     Args:
         host: a copy of the parameters [P], which is kept as they were after the last whole step.
@@ -535,8 +539,8 @@ class _Learner:
             state.heard.zero_()
             state.step_times = []
             state.told = [0, 0]
-            state.asked.zero_()  # its own, saved: what it was pulled for before is its own too
-        if state.owner != ctx.worker:  # a donor's: what it has done is for itself to report
+            state.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
+        if state.owner != ctx.worker:  # a donor's state: the donor reports that work
             state.owner = ctx.worker
             state.steps.zero_()
             state.tokens.zero_()
@@ -577,7 +581,8 @@ class _Learner:
 
     async def step(self) -> None:
         """Train, report, and take the updates that are due."""
-        ctx, state = self.ctx, self.state
+        ctx = self.ctx
+        state = self.state
         began_s = ctx.now()
         report = await ctx.train(1)
         self.times.add(ctx.now() - began_s)
@@ -596,7 +601,7 @@ class _Learner:
             await self._await_due()
 
     async def serve(self) -> None:
-        """Answer pulls from the host's copy of the parameters, while training goes on."""
+        """Answer pulls from the host's copy of the parameters, while training continues."""
         seen = 0
         while True:
             async with self.lock:
@@ -606,7 +611,8 @@ class _Learner:
 
     async def _answer(self, syncer: int) -> None:
         """Answer a syncer's newest requests, if any have come."""
-        ctx, state = self.ctx, self.state
+        ctx = self.ctx
+        state = self.state
         beside = self.method.syncers_divide == "learners"
         pull = newest(ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
         if pull is not None:
@@ -639,7 +645,8 @@ class _Learner:
         scatter(self.host, part.slices, values)
 
     async def _receive(self) -> None:
-        ctx, state = self.ctx, self.state
+        ctx = self.ctx
+        state = self.state
         own = in_charge(ctx, ctx.worker) if self.method.syncers_divide == "learners" else None
         for part, pulled in zip(self.fragments, state.pulled.tolist(), strict=True):
             p = part.index
@@ -651,7 +658,8 @@ class _Learner:
             )
             if update is None:
                 continue
-            state.heard[p], (version, merged_in, merged_tokens) = update.step, update.note
+            state.heard[p] = update.step
+            version, merged_in, merged_tokens = update.note
             state.pulled[p] = -1
             if version <= int(state.versions[p]):
                 continue
@@ -669,8 +677,9 @@ class _Learner:
             state.steps[p] = state.tokens[p] = 0
 
     def _is_early(self, p: int, pulled: int) -> bool:
-        """Return whether fragment p's update has to wait: it is due tau steps after its reading."""
-        method, step = self.method, self.state.step
+        """Return whether fragment p's update has to wait: it is due tau steps after its pull."""
+        method = self.method
+        step = self.state.step
         if self.in_step:
             return self.schedule.steps_since(p, step) < method.due_steps
         return pulled >= 0 and step < pulled + method.due_steps
@@ -681,7 +690,8 @@ class _Learner:
         method = self.method
         state = self.state
         seen = 0
-        step, until_s = state.step - method.due_steps, ctx.now() + ctx.deadline
+        step = state.step - method.due_steps
+        until_s = ctx.now() + ctx.deadline
         p = self.schedule.due(step)
         while p is not None and state.heard[p] < step and ctx.now() < until_s:
             seen = await ctx.mail(seen, until_s - ctx.now())

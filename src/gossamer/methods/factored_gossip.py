@@ -186,7 +186,7 @@ class FactoredGossip(Method):
             await synchronise_buffers(ctx, round_, self._buffer_group(ctx, round_))
 
     async def _mix1(self, ctx: Context, round_: Round, state: FactoredGossipState) -> Tensor:
-        """x = Mix1(z), in memory of its own where it differs; z stays while training goes on."""
+        """Return x = Mix1(z), in new memory if it differs; z is kept during training."""
         base = await self._mixed(ctx, round_, state)
         if self.mix1_weight != 1:  # a lazy mix: part of the way
             base = await ctx.compute(torch.lerp, state.point, base, self.mix1_weight)
@@ -195,7 +195,7 @@ class FactoredGossip(Method):
         return base
 
     async def _mixed(self, ctx: Context, round_: Round, state: FactoredGossipState) -> Tensor:
-        """Mix1(z) all the way; z itself where there is nobody to mix with."""
+        """Return Mix1(z) with full weight; z itself if there is nobody to mix with."""
         point = state.point
         if self.mix1 == "global":
             base = torch.empty_like(point)
@@ -225,7 +225,7 @@ class FactoredGossip(Method):
     async def _mix(self, ctx: Context, round_: Round, kind: str, mix: Mix, values: Tensor) -> None:
         """Mix `values` in place with the members that `mix` names."""
         if mix == "global":
-            # The momentum decays, and with it what was lost of it.
+            # The momentum decays, and so does its encoding error.
             await average_survivors(ctx, round_, kind, values, feedback=kind == "mix2")
         elif mix == "pair":
             await average_pair(ctx, round_, kind, values, self._partner(ctx, round_, kind))

@@ -44,7 +44,7 @@ Cost        sent per worker and round: P values to each neighbour, blocking; 32 
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
             nobody repeats anything. A slow peer is waited for. A group of workers that is cut off
-            goes on by itself, and `reached` tells how many it still hears of.
+            continues by itself, and `reached` counts those that it still has news of.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by p
 
 @dataclass(kw_only=True)
 class GASLoCState(MethodState):
-    """The worker's own outer momentum [P]; what is known of all workers' speeds.
+    """The worker's own outer momentum [P], and its news of all workers' speeds.
 
     Args:
         news: see `gossamer.comm.news.News`.
@@ -210,7 +210,7 @@ class GASLoC(Method):
     ) -> None:
         """Mix in place over edges that begin when both ends have trained.
 
-        So an edge's time tells of the links alone. Workers with slow links rest in most rounds;
+        So an edge's time depends on the links alone. Workers with slow links rest in most rounds;
         see `RoundTime.rounds_to_rest`.
         """
         view = await ctx.compute(PeerView, ctx, "mix", values)
@@ -235,7 +235,7 @@ class GASLoC(Method):
     async def _meet(
         self, ctx: Context, round_: Round, news: News, view: PeerView, peer: int
     ) -> Tensor | None:
-        """Return a peer's vector; None where one of us rests in this round, or the edge failed."""
+        """Return a peer's vector; None if either end rests in this round, or the edge failed."""
         if not await news.swap(ctx, round_, "news", peer):
             return None
         if any(news.row(worker).next_mix > round_.index for worker in (ctx.worker, peer)):

@@ -162,7 +162,7 @@ class Mu2SGD(Method):
                 self.step(ctx.replica, state, t)
 
     def momenta(self, t: int) -> Momenta:
-        """beta, gamma and the weight of step `t`, which counts from 1."""
+        """Return beta, gamma and the weight of step `t`, which counts from 1."""
         if self.schedule == "theory":
             return theory_momenta(t, self.first_weight)
         gamma = self.gamma if self.gamma_weighs == "iterate" else 1 - self.gamma
@@ -179,7 +179,8 @@ class Mu2SGD(Method):
         corrected: bool = True,
     ) -> None:
         """d <- g(x) + (1 - beta) (d - g(x')), both on the same batches; the first one is g(x)."""
-        x, beta = ctx.replica.parameters, self.momenta(t).beta
+        x = ctx.replica.parameters
+        beta = self.momenta(t).beta
         if t == 1:
             (gradient,) = await ctx.gradients([x], num_batches)
             state.estimator.copy_(gradient)
@@ -191,7 +192,7 @@ class Mu2SGD(Method):
             plain_momentum_(state.estimator, gradient, beta=beta)
 
     def step(self, replica: Replica, state: DoubleMomentumState, t: int) -> None:
-        """w <- w - eta_t d, and x <- gamma_t w + (1 - gamma_t) x."""
+        """Take step `t`: w <- w - eta_t d, and x <- gamma_t w + (1 - gamma_t) x."""
         momenta = self.momenta(t)
         state.previous.copy_(replica.parameters)
         state.iterate.sub_(state.estimator, alpha=momenta.weight * replica.learning_rate)

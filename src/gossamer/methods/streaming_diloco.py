@@ -112,14 +112,14 @@ class StreamingDiLoCo(Method):
             )
 
     def cut(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
-        """The model's fragments."""
+        """Return the model's fragments."""
         layers = most_fragments(layout, scheme="strided")
         fitting = self.inner_steps // max(1, self.due_steps)
         count = self.fragments or max(1, min(layers // PAPER_LAYERS, fitting))
         return fragments_of(layout, count, scheme=self.fragmentation)
 
     def arrivals(self, layout: ParameterLayout) -> Iterator[tuple[int, Fragment]]:
-        """(t_p, fragment) of a round, in the order of t_p = 1 .. H."""
+        """Yield each fragment of a round as (t_p, fragment), in the order of t_p = 1 .. H."""
         fragments = self.cut(layout)
         schedule = Schedule(len(fragments), self.inner_steps)
         for step in range(1, self.inner_steps + 1):
@@ -133,10 +133,12 @@ class StreamingDiLoCo(Method):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(StreamingDiLoCoState, state)
-        replica, tau = ctx.replica, self.due_steps
+        replica = ctx.replica
+        tau = self.due_steps
         arrivals = tuple(self.arrivals(replica.layout))
         async for round_ in ctx.rounds(state):
-            agreed, step = round_, 0
+            agreed = round_
+            step = 0
             for turn, (arrival, part) in enumerate(arrivals):
                 if round_.index == 0 and arrival <= tau:  # it would have left before any step
                     await ctx.train(arrival - step)
@@ -153,7 +155,8 @@ class StreamingDiLoCo(Method):
                     )
                     if tau:
                         await ctx.train(tau)
-                agreed, step = averaging.result(), arrival
+                agreed = averaging.result()
+                step = arrival
                 await ctx.compute(
                     nesterov_step_on_,
                     state.anchor,
@@ -169,11 +172,11 @@ class StreamingDiLoCo(Method):
     def _outer_gradient(
         self, replica: Replica, state: StreamingDiLoCoState, part: Fragment
     ) -> Tensor:
-        """anchor_p - theta_p."""
+        """Return a fragment's outer gradient, anchor_p - theta_p."""
         return gather(state.anchor, part.slices).sub_(gather(replica.parameters, part.slices))
 
     def _receive(self, replica: Replica, state: StreamingDiLoCoState, part: Fragment) -> None:
-        """theta_p <- a theta_p + (1 - a) anchor_p."""
+        """Blend a fragment's update in: theta_p <- a theta_p + (1 - a) anchor_p."""
         values = gather(state.anchor, part.slices)
         if self.blend:
             values.lerp_(gather(replica.parameters, part.slices), self.blend)

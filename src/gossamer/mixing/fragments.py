@@ -50,7 +50,7 @@ class Fragment:
 def fragments_of(
     layout: ParameterLayout, count: int, *, scheme: Scheme = "balanced"
 ) -> tuple[Fragment, ...]:
-    """A partition of a model's tensors into `count` fragments, none of them empty.
+    """Partition a model's tensors into `count` fragments, none of them empty.
 
     Args:
         layout: of the flat vector.
@@ -74,18 +74,18 @@ def fragments_of(
         groups = _packed(layout.slots, count)
     else:
         groups = [[] for _ in range(count)]
-        for place, layer in enumerate(_layers(layout)):
-            groups[place % count if scheme == "strided" else place * count // units] += layer
+        for position, layer in enumerate(_layers(layout)):
+            groups[position % count if scheme == "strided" else position * count // units] += layer
     return tuple(_fragment(index, group) for index, group in enumerate(groups))
 
 
 def most_fragments(layout: ParameterLayout, *, scheme: Scheme = "balanced") -> int:
-    """The largest `count` that `fragments_of` takes."""
+    """Return the largest `count` that `fragments_of` takes."""
     return len(layout.slots if scheme == "balanced" else _layers(layout))
 
 
 def _layers(layout: ParameterLayout) -> list[list[Slot]]:
-    """The tensors of each block of the model (embedding, each layer, norm, head)."""
+    """Return the tensors of each block of the model (embedding, each layer, norm, head)."""
     return [
         [s for s in layout.slots if any(b.start <= s.offset and s.end <= b.stop for b in slices)]
         for slices in (block.slices for block in blocks_of(layout))
@@ -93,7 +93,7 @@ def _layers(layout: ParameterLayout) -> list[list[Slot]]:
 
 
 def _packed(slots: Sequence[Slot], count: int) -> list[list[Slot]]:
-    """Longest processing time first."""
+    """Pack tensors into `count` groups, the largest first into the lightest group."""
     groups: list[list[Slot]] = [[] for _ in range(count)]
     loads = [0] * count
     for slot in sorted(slots, key=lambda s: (-s.numel, s.name)):

@@ -32,7 +32,7 @@ StochasticWeights = Literal["metropolis", "uniform"]
 
 
 def parse_weights(text: str) -> Weights:
-    """A rule of weights by its name. Raises `ConfigError` for another."""
+    """Return the rule of weights with this name. Raises `ConfigError` for an unknown one."""
     for rule in get_args(Weights):
         if rule == text:
             known: Weights = rule
@@ -53,15 +53,15 @@ class MixingGraph:
     edges: tuple[tuple[int, int, float], ...]
 
     def neighbours(self, worker: int, scale: float = 1.0) -> tuple[tuple[int, float], ...]:
-        """(peer, scale * lambda_ij) of all peers of a worker, sorted by peer.
+        """Return (peer, scale * lambda_ij) of all peers of a worker, sorted by peer.
 
         Args:
-            scale: alpha; with it the weights are the entries of W beside the diagonal.
+            scale: alpha; with it the weights are the entries of W off the diagonal.
         """
         return tuple((peer, scale * weight) for peer, weight in _rows(self).get(worker, ()))
 
     def laplacian(self, failed: Iterable[Edge] = ()) -> Matrix:
-        """Lambda [M, M], fp64: minus the weights beside the diagonal, zero row sums on it.
+        """Return the Laplacian [M, M], fp64: minus the weights off the diagonal, zero row sums.
 
         Args:
             failed: edges, in either order, that did not hold; their weight goes to both diagonals.
@@ -83,7 +83,7 @@ class MixingGraph:
         return laplacian
 
     def matrix(self, scale: float = 1.0, failed: Iterable[Edge] = ()) -> Matrix:
-        """W = I - scale * Lambda [M, M], fp64, without the failed edges."""
+        """Return W = I - scale * Lambda [M, M], fp64, without the failed edges."""
         return np.eye(len(self.members)) - scale * self.laplacian(failed)
 
 
@@ -99,7 +99,7 @@ def _rows(graph: MixingGraph) -> Mapping[int, tuple[tuple[int, float], ...]]:
 def weighted_graph(
     members: Sequence[int], edges: Sequence[Edge], weights: Weights = "metropolis"
 ) -> MixingGraph:
-    """The graph with these undirected edges and the weights of a rule; see `Weights`.
+    """Return the graph with these undirected edges and the weights of a rule; see `Weights`.
 
     Args:
         members: workers that take part, each once; in any order.

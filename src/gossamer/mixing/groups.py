@@ -39,7 +39,7 @@ def random_groups(
 
 
 def group_of(worker: int, groups: Groups) -> tuple[int, ...]:
-    """The group that `worker` is in; (worker,) where it is in none."""
+    """Return the group that `worker` is in; (worker,) where it is in none."""
     for group in groups:
         if worker in group:
             return group
@@ -47,7 +47,7 @@ def group_of(worker: int, groups: Groups) -> tuple[int, ...]:
 
 
 def pull_of_random_groups(num_workers: int, size: int) -> float:
-    """k: the share of its disagreement that a worker's group lets it see, on average.
+    """Return k, the expected share of a worker's disagreement that is within its random group.
 
     The mean over workers and draws of ||x_i - mean of its group||^2, over ||x_i - mean of all||^2:
     (M - G) / (M - 1) with G groups. 0 for a single worker, and 1 where one group holds all.

@@ -17,7 +17,7 @@ Matching = tuple[tuple[int, int], ...]
 def random_matching(
     seed: int, round_index: int, members: Sequence[int], stream: str = "mix"
 ) -> Matching:
-    """Pairs (i, j) with i < j, sorted; uniform over the perfect matchings of `members`.
+    """Return a uniformly random perfect matching of `members`: pairs (i, j), i < j, sorted.
 
     A pure function of its arguments, in which the order of `members` does not matter. With an odd
     number one member, uniformly chosen, is left alone; a single member has no pair.

@@ -18,14 +18,14 @@ Matrix = NDArray[np.float64]
 
 
 def global_matrix(num_workers: int) -> Matrix:
-    """J [M, M]: the exact average of all."""
+    """Return J [M, M], the matrix of the exact average over all workers."""
     return np.full((num_workers, num_workers), 1.0 / num_workers)
 
 
 def matching_matrix(
     matching: Matching, members: Sequence[int], failed: Iterable[tuple[int, int]] = ()
 ) -> Matrix:
-    """W [M, M] of pair averages; whoever is alone, or in a failed pair, keeps its own value.
+    """Return W [M, M] of pair averages; a worker alone or in a failed pair keeps its value.
 
     Args:
         matching: disjoint pairs of members.
@@ -50,7 +50,7 @@ def matching_matrix(
 
 
 def contraction(matrices: Matrix | Sequence[Matrix]) -> float:
-    """rho, the least number with E||(W - J) X||^2 <= rho ||(I - J) X||^2 for every X [M, P].
+    """Return rho, the least number with E||(W - J) X||^2 <= rho ||(I - J) X||^2 for every X [M, P].
 
     For one W this is the squared second-largest singular value; for several, taken as equally
     likely draws of a random W, the largest eigenvalue of mean(W^T W) - J (the same X for all).
@@ -65,7 +65,7 @@ def contraction(matrices: Matrix | Sequence[Matrix]) -> float:
 
 
 def expected_contraction_of_random_pairs(num_workers: int) -> float:
-    """rho of one uniformly random perfect matching: (M - 2) / (2 (M - 1)) for even M.
+    """Return rho of one uniformly random perfect matching: (M - 2) / (2 (M - 1)) for even M.
 
     For odd M, where one worker is left alone, it is 1/2: two given workers meet with probability
     1/M instead of 1/(M - 1), and rho = 1 - (M/2) P(meet). One worker gives 0.

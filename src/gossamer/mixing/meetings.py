@@ -33,7 +33,7 @@ class Meeting(NamedTuple):
     second: int
 
     def partner_of(self, worker: int) -> int:
-        """The other one."""
+        """Return the worker that `worker` meets."""
         return self.second if worker == self.first else self.first
 
 
@@ -82,7 +82,7 @@ def meetings_of_round(
 
 @functools.lru_cache(maxsize=32)
 def chi_of_meetings(edges: tuple[Edge, ...], num_workers: int, rate: float) -> tuple[float, float]:
-    """(chi1, chi2) of meetings on a graph, which A2CiD2 takes its constants from.
+    """Return (chi1, chi2) of meetings on a graph, which A2CiD2 takes its constants from.
 
     Each edge meets `lambda = rate M / (2 |E|)` times a step; with Lambda the Laplacian with these
     weights, chi1 = 1 / (its least positive eigenvalue), and chi2 = half the largest effective

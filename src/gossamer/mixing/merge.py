@@ -1,4 +1,4 @@
-"""Means of vectors: of equals, and of outer gradients whose contributors did unequal work.
+"""Means of vectors: plain ones, and weighted ones for contributors that did unequal work.
 
 Source: Decoupled DiLoCo (arXiv:2604.21428): its weights, and its Radial-Directional Averaging. What
 one norm spans is left open there: the formulas take a whole fragment, the text speaks of tensors.
@@ -21,10 +21,11 @@ CANCELLED = 1e-6
 
 
 def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
-    """The mean of equal-shaped tensors, in `out` or a tensor of its own.
+    """Return the mean of equal-shaped tensors, in `out` or a tensor of its own.
 
     Taken as the first plus the mean difference to it: equal inputs give exactly that value, however
-    many they are, and inputs that are close lose nothing.
+    many they are, and inputs that are close lose nothing. So Mix1 before an exact Mix2 changes no
+    bit.
 
     Args:
         values: at least one.
@@ -44,14 +45,14 @@ def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
 
 
 def token_weight(tokens: float, steps: int) -> float:
-    """tokens * (tokens / steps): how much was seen, times how much at once; 0 without a step."""
+    """Return a learner's weight in a merge, tokens * (tokens / steps); 0 without a step."""
     if steps < 0 or tokens < 0:
         raise ConfigError(f"tokens and steps are 0 or more; got {tokens} and {steps}")
     return tokens * (tokens / steps) if steps else 0.0
 
 
 def weighted_average(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """sum_m w_m v_m / sum_m w_m, in a tensor of its own.
+    """Return sum_m w_m v_m / sum_m w_m, in a tensor of its own.
 
     Taken as the first vector plus the mean difference to it, weights relative to the largest: equal
     vectors give exactly that value, and equal weights the same bits as the unweighted mean.
@@ -77,7 +78,7 @@ def weighted_average(vectors: Sequence[Tensor], weights: Sequence[float]) -> Ten
 def radial_directional_average(
     vectors: Sequence[Tensor], weights: Sequence[float], *, rows: int = 1
 ) -> Tensor:
-    """The mean direction at the mean length, in a tensor of its own.
+    """Return the vectors' mean direction at their mean length, in a tensor of its own.
 
         RDA = [sum w ||v|| / sum w] phi(sum w phi(v) / sum w),   phi(x) = x / ||x||, phi(0) = 0
 
@@ -156,7 +157,7 @@ def merge_fragment(
 
 
 def _relative(vectors: Sequence[Tensor], weights: Sequence[float]) -> list[float]:
-    """Weights over the largest."""
+    """Check the weights, and return them divided by the largest."""
     if not vectors or len(vectors) != len(weights):
         raise ConfigError(f"{len(vectors)} vectors and {len(weights)} weights cannot be merged")
     largest = max(weights)

@@ -29,16 +29,16 @@ class Schedule:
             )
 
     def offset(self, fragment: int) -> int:
-        """t_p, in 0 .. period - 1."""
+        """Return a fragment's offset t_p, in 0 .. period - 1."""
         return fragment * self.period // self.num_fragments
 
     def due(self, step: int) -> int | None:
-        """The fragment that is due at a global step; None: none is, or `step` is below 1."""
-        place = step % self.period
-        nearest = -(-place * self.num_fragments // self.period)
-        is_due = step > 0 and nearest < self.num_fragments and self.offset(nearest) == place
+        """Return the fragment that is due at a global step; None if none is, or `step` < 1."""
+        position = step % self.period
+        nearest = -(-position * self.num_fragments // self.period)
+        is_due = step > 0 and nearest < self.num_fragments and self.offset(nearest) == position
         return nearest if is_due else None
 
     def steps_since(self, fragment: int, step: int) -> int:
-        """Steps from when the fragment was last due, or would have been, to `step`."""
+        """Return the steps from when the fragment was last due, or would have been, to `step`."""
         return (step - self.offset(fragment)) % self.period

@@ -66,7 +66,7 @@ class MixingFigures:
 def graphs_of_period(
     topology: Topology, weights: Weights, num_workers: int
 ) -> tuple[MixingGraph, ...]:
-    """The graphs that follow on one another; for random ones, one draw."""
+    """Return the graphs of one period of a topology; for a random one, a single draw."""
     rounds = topology.period(num_workers) or 1
     return tuple(
         mixing_graph(topology, weights, seed=0, round_index=r, members=range(num_workers))
@@ -95,14 +95,15 @@ def nontrivial_eigenvalues(laplacian: Matrix) -> np.ndarray:
 
 
 def ends_of_spectrum(laplacian: Matrix) -> tuple[float, float]:
-    """(l_2, l_M) of a Laplacian; the first is 0 where the graph is not connected.
+    """Return (l_2, l_M) of a Laplacian; the first is 0 where the graph is not connected.
 
     Raises `ConfigError` for a single worker, which has nobody to mix with.
     """
     eigenvalues = nontrivial_eigenvalues(laplacian)
     if len(eigenvalues) == 0:
         raise ConfigError("one worker alone has no spectrum")
-    smallest, largest = float(eigenvalues[0]), float(eigenvalues[-1])
+    smallest = float(eigenvalues[0])
+    largest = float(eigenvalues[-1])
     return (smallest if smallest > ZERO * max(largest, 1.0) else 0.0), largest
 
 
@@ -130,7 +131,7 @@ def computed_contraction(
 def closed_contraction(
     topology: Topology, weights: Weights, num_workers: int, alpha: float = 1.0
 ) -> float | None:
-    """rho from a formula, or None where there is none."""
+    """Return rho from a formula, or None where there is none."""
     if num_workers == 1:
         return 0.0
     scale = closed_weight(topology, weights, num_workers)
@@ -150,7 +151,7 @@ def closed_contraction(
 
 
 def closed_weight(topology: Topology, weights: Weights, num_workers: int) -> float | None:
-    """The one lambda_ij that all edges have, by formula; None where they differ."""
+    """Return the one lambda_ij that all edges have, by formula; None where they differ."""
     count = num_workers
     power_of_two = count & (count - 1) == 0
     degree: int | None = None
@@ -212,7 +213,7 @@ def _offsets(count: int) -> list[int]:
 def mixing_figures(
     topology: Topology, weights: Weights, num_workers: int, alpha: float = 1.0
 ) -> MixingFigures:
-    """Everything about a topology that does not depend on a momentum.
+    """Return the figures of a topology's mixing that do not depend on a momentum.
 
     Raises `ConfigError` for fewer than two workers.
     """

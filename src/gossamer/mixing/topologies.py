@@ -42,7 +42,7 @@ class Topology(Settings):
     name: str
 
     def __str__(self) -> str:
-        """Return its name and the parameters that were given, as a recipe writes them."""
+        """Return the name and the parameters that were given, as a recipe writes them."""
         given = self.model_dump(exclude_defaults=True, exclude={"name"})
         told = ", ".join(f"{key}={value}" for key, value in given.items())
         return f"{self.name}({told})" if told else self.name
@@ -51,13 +51,13 @@ class Topology(Settings):
         """Raise `ConfigError` where the graph cannot be laid over so many workers."""
 
     def period(self, num_members: int) -> int | None:
-        """After how many rounds the graphs repeat; None where they are random."""
+        """Return after how many rounds the graphs repeat; None if they are random."""
         return None if self.changes == "at random" else 1
 
     def edges(
         self, seed: int, round_index: int, members: Sequence[int], stream: str = "mix1"
     ) -> tuple[Edge, ...]:
-        """The undirected edges (i, j), i < j, sorted, of a round.
+        """Return the undirected edges (i, j), i < j, sorted, of a round.
 
         Args:
             seed: the run's seed, the same on every worker; only random rounds use it.
@@ -70,7 +70,7 @@ class Topology(Settings):
     def arcs(
         self, seed: int, round_index: int, members: Sequence[int], stream: str = "mix1"
     ) -> tuple[Edge, ...]:
-        """The directed edges (from, to) of a round, sorted: for push-sum.
+        """Return the directed edges (from, to) of a round, sorted: for push-sum.
 
         Both directions of each edge, unless the topology has a directed form of its own.
         """
@@ -141,7 +141,7 @@ class Complete(_Ranked):
 
 
 class Ring(_Ranked):
-    """Each with the next and the last, in the order of their indices."""
+    """A ring: each worker with the next and the previous one, in the order of their indices."""
 
     name: Literal["ring"] = "ring"
 
@@ -166,13 +166,13 @@ class Torus(_Ranked):
 
 
 def torus_shape(count: int) -> tuple[int, int]:
-    """(rows, columns) of the torus over `count` members, rows <= columns."""
+    """Return (rows, columns) of the torus over `count` members, rows <= columns."""
     rows = max(r for r in range(1, int(count**0.5) + 1) if count % r == 0)
     return rows, count // rows
 
 
 class Hypercube(_Ranked):
-    """Ranks that differ in one bit; where M is no power of two, without the corners above M - 1."""
+    """A hypercube: edges between ranks that differ in one bit, without the corners above M - 1."""
 
     name: Literal["hypercube"] = "hypercube"
 
@@ -181,12 +181,12 @@ class Hypercube(_Ranked):
 
 
 def hops(count: int) -> tuple[int, ...]:
-    """1, 2, 4, ... below `count`."""
+    """Return the powers of two below `count`: 1, 2, 4, ..."""
     return tuple(1 << bit for bit in range(max(0, count - 1).bit_length()))
 
 
 class Exponential(_Ranked):
-    """The static exponential graph: each with those 1, 2, 4, ... places further, and back.
+    """The static exponential graph: each with those 1, 2, 4, ... ranks further, and back.
 
     Directed, each sends to those further only (B. Ying et al., 2021, arXiv:2110.13363).
     """
@@ -205,7 +205,7 @@ class Exponential(_Ranked):
 class OnePeerExponential(_Ranked):
     """One hop of the exponential graph in each round, in turn: 1, 2, 4, ..., 1, ...
 
-    Directed, each sends to the one that many places further (Assran et al., 2019,
+    Directed, each sends to the one that many ranks further (Assran et al., 2019,
     arXiv:1811.10792). Undirected, ranks meet that differ in that bit, so that all are in pairs
     where M is a power of two, and log2 M rounds give the exact average; otherwise those whose
     partner's rank would be M or more stay alone.
@@ -230,7 +230,7 @@ class OnePeerExponential(_Ranked):
 
 
 class Star(_Ranked):
-    """The member with the lowest index with everybody else."""
+    """A star: the member with the lowest index is connected to all others."""
 
     name: Literal["star"] = "star"
 
@@ -239,7 +239,7 @@ class Star(_Ranked):
 
 
 class ErdosRenyi(_Ranked):
-    """Each pair with a probability, independently; drawn again until the graph is connected."""
+    """A random graph with independent edges, drawn again until it is connected."""
 
     name: Literal["erdos_renyi"] = "erdos_renyi"
     probability: float = Field(
@@ -388,7 +388,7 @@ TOPOLOGIES: dict[str, type[Topology]] = {
 
 
 def parse_topology(values: object) -> Topology:
-    """A topology from its name, or from a table with `name` and its parameters.
+    """Return a topology from its name, or from a table with `name` and its parameters.
 
     Raises `ConfigError` for an unknown name or a wrong parameter.
     """
@@ -411,7 +411,7 @@ TopologySetting = Annotated[SerializeAsAny[Topology], BeforeValidator(parse_topo
 
 
 def topology_field(default: str) -> Any:
-    """A method's field of type `TopologySetting`."""
+    """Return a method's field of type `TopologySetting`."""
     return Field(
         default_factory=functools.partial(parse_topology, default),
         description=f"graph of the workers that average with each other: {', '.join(TOPOLOGIES)}",
@@ -432,7 +432,7 @@ def mixing_graph(
     members: Sequence[int],
     stream: str = "mix1",
 ) -> MixingGraph:
-    """The weighted graph of a round: what every worker derives alike, without a coordinator.
+    """Return the weighted graph of a round, which all workers derive without a coordinator.
 
     Args: as `Topology.edges` and `weighted_graph`.
     """

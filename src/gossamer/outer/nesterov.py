@@ -38,8 +38,9 @@ def nesterov_step_on_(
     learning_rate: float,
     momentum: float,
 ) -> None:
-    """The same on `slices` of z and v alone; `delta` is as `gather` gives it."""
-    some, its_velocity = gather(point, slices), gather(velocity, slices)
+    """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
+    some = gather(point, slices)
+    its_velocity = gather(velocity, slices)
     nesterov_step_(some, its_velocity, delta, learning_rate=learning_rate, momentum=momentum)
     scatter(point, slices, some)
     scatter(velocity, slices, its_velocity)

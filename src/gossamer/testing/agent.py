@@ -2,7 +2,7 @@
 
 `python -m gossamer.testing.agent` imports everything once and then forks an agent for each line of
 JSON that it reads. An agent enters a network namespace before it opens anything, starts a
-`GrpcTransport` there and does what it is told over a Unix socket.
+`GrpcTransport` there and runs the commands that it receives over a Unix socket.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class _Agent:
             os._exit(1)  # whoever drives this is gone
 
     def _do(self, number: int, what: str, *given: Any) -> None:
-        """Do what takes no time, or begin with what does."""
+        """Run a command that returns at once, or start a task for one that waits."""
         if what == "send":
             dst, tag, payload, is_control = given
             traffic = CONTROL if is_control else PAYLOAD
@@ -123,7 +123,7 @@ class _Agent:
             await asyncio.sleep(0.005)
 
     async def _close(self) -> None:
-        """End the transport. An error where it leaves tasks behind."""
+        """Close the transport; raise an error if it leaves tasks behind."""
         await self._transport.close(0.0)
         agents = {task for task in asyncio.all_tasks() if task.get_name() == "agent"}
         left = await left_over({asyncio.current_task(), *self._tasks.values(), *agents})

@@ -38,7 +38,7 @@ from gossamer.testing.harness import (
 TAG = Tag("mix1", 0)
 
 CHECKS: list[Callable[[Harness], None]] = [*FAULT_CHECKS]
-"""All of them; a transport conforms when none raises."""
+"""All checks; a transport conforms if none of them raises."""
 
 # --------------------------------------------------------------- once, whole, undamaged, untouched
 
@@ -129,7 +129,8 @@ async def send_returns_at_once(ends: Endpoints) -> None:
     sent: list[tuple[int, int, Tag, Tensor, Transfer]] = []
     for src, dst in pairs:
         for part in range(8):
-            tag, payload = TAG._replace(part=part), numbers(500, seed=src * 8 + part)
+            tag = TAG._replace(part=part)
+            payload = numbers(500, seed=src * 8 + part)
             sent.append((src, dst, tag, payload, ends[src].send(dst, tag, payload)))
     for src, dst, tag, payload, transfer in sent:
         expect(same_bits(await ends[dst].recv(src, tag, PATIENCE_S), payload), "each in its place")
@@ -138,7 +139,7 @@ async def send_returns_at_once(ends: Endpoints) -> None:
 
 @rule(CHECKS, 2)
 async def untaken_messages_block_nobody(ends: Endpoints) -> None:
-    """However much lies untaken, what somebody waits for gets through; nothing is lost."""
+    """Unreceived messages neither block one that is awaited, nor get lost."""
     tags = [TAG._replace(part=part) for part in range(12)]
     values = [numbers(50_000, seed) for seed in range(12)]
     transfers = [ends[0].send(1, tag, value) for tag, value in zip(tags, values, strict=True)]
@@ -160,7 +161,7 @@ async def untaken_messages_block_nobody(ends: Endpoints) -> None:
 
 @rule(CHECKS, 2)
 async def delivered_means_accepted(ends: Endpoints) -> None:
-    """A receiver that timed out on a message refuses it, and the sender is told."""
+    """A receiver that timed out on a message refuses it, and the sender gets an error."""
     await expect_error(ends[1].recv(0, TAG, 0.05), TimedOut, "nothing came")
     await expect_error(
         ends[0].send(1, TAG, torch.ones(3)).delivered(), LinkFailed, "refused: given up"
@@ -200,7 +201,7 @@ async def a_round_that_begins_ends_what_is_under_way(ends: Endpoints) -> None:
 
 @rule(CHECKS, 2)
 async def a_receiver_that_leaves_loses_nothing(ends: Endpoints) -> None:
-    """A task that is cancelled while it waits takes nothing with it."""
+    """A message stays available if the task that waits for it is cancelled."""
     waiting = start(ends[1].recv(0, TAG, PATIENCE_S))
     await asyncio.sleep(0)
     waiting.cancel()
@@ -217,7 +218,7 @@ async def a_receiver_that_leaves_loses_nothing(ends: Endpoints) -> None:
 
 @rule(CHECKS, 2)
 async def who_was_left_behind_is_told(ends: Endpoints) -> None:
-    """A message that its sender will never send is not waited for: it has gone on."""
+    """A wait for a message ends if its sender has advanced to a later step or round."""
     waiting = start(fate(ends[1].recv(0, TAG, PATIENCE_S)))
     other = start(ends[1].recv(0, Tag("mix2", 0), PATIENCE_S))
     await asyncio.sleep(0)
@@ -284,7 +285,8 @@ async def payloads_must_be_finite(ends: Endpoints) -> None:
     for dtype in (torch.float32, torch.float64, torch.float16, torch.bfloat16):
         for value in (float("nan"), float("inf"), float("-inf")):
             part += 1
-            tag, payload = TAG._replace(part=part), torch.ones(1000, dtype=dtype)
+            tag = TAG._replace(part=part)
+            payload = torch.ones(1000, dtype=dtype)
             payload[part * 37 % 1000] = value
             transfer = ends[0].send(1, tag, payload)
             rule = f"{value} in {dtype}"

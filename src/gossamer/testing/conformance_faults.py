@@ -1,5 +1,6 @@
-"""The checks of the conformance suite that hurt something: links that are slow or cut, workers that
-are killed. See `gossamer.testing.conformance`.
+"""The conformance checks with faults: slow or cut links, and killed workers.
+
+See `gossamer.testing.conformance`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ FAULT_CHECKS: list[Callable[[Harness], None]] = []
 
 @rule(FAULT_CHECKS, 2, rate=50_000)
 async def progress_is_not_timed_out(ends: Endpoints) -> None:
-    """A transfer that moves all the time may take longer than any patience."""
+    """A transfer that moves all the time may take longer than any timeout."""
     payload = numbers(25_000)
     begun = ends.now()
     transfer = ends[0].send(1, TAG, payload)
@@ -68,7 +69,7 @@ async def a_stalled_transfer_fails_at_both_ends(ends: Endpoints) -> None:
 
 @rule(FAULT_CHECKS, 3, rate=100_000)
 async def what_is_sent_into_a_cut_link_fails_at_both_ends(ends: Endpoints) -> None:
-    """Check that sender and receiver both fail, long before the receiver's patience ends."""
+    """Check that sender and receiver both fail, long before the receiver's timeout."""
     for src, dst in ((0, 1), (1, 0)):  # they know each other
         await ends[src].send(dst, TAG, torch.ones(3)).delivered()
         await ends[dst].recv(src, TAG, PATIENCE_S)
@@ -150,7 +151,7 @@ async def what_was_delivered_outlives_its_sender(ends: Endpoints) -> None:
 
 @rule(FAULT_CHECKS, 2)
 async def a_peer_comes_back(ends: Endpoints) -> None:
-    """A worker that returns has an empty mailbox, and is spoken with as before."""
+    """A worker that returns has an empty mailbox, and exchanges messages as before."""
     await ends[0].send(1, TAG, torch.ones(3)).delivered()
     await ends.kill(1)
     await ends.revive(1)

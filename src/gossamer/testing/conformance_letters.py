@@ -1,4 +1,4 @@
-"""The rules of `gossamer.comm.syncers.letters`, as checks that every world's letter service passes.
+"""The rules of `gossamer.comm.syncers.letters`, as checks that every letter service passes.
 
 @pytest.mark.parametrize("check", LETTER_CHECKS, ids=lambda check: check.__name__)
 def test_my_letters_keep_the_rules(check):
@@ -27,11 +27,11 @@ from gossamer.testing.harness import (
 )
 
 LINE = 200_000.0
-"""Bytes a second of a thin line; a message of half a second is worth being taken back."""
+"""Bytes a second of a slow link; a message of half a second is worth being taken back."""
 
 
 LETTER_CHECKS: list[Callable[[LetterHarness], None]] = []
-"""All of them; a letter service conforms when none raises."""
+"""All checks; a letter service conforms if none of them raises."""
 
 
 async def _next(ends: Mail, src: int, kind: str, part: int = 0) -> Letter:
@@ -46,7 +46,7 @@ async def _next(ends: Mail, src: int, kind: str, part: int = 0) -> Letter:
 
 
 async def _reach(ends: Mail, src: int, kind: str, step: int) -> list[int]:
-    """Take letters until one of this step has come; the steps of all."""
+    """Take letters until one of this step has come, and return the steps of all."""
     steps: list[int] = []
     while not steps or steps[-1] < step:
         steps.append((await _next(ends, src, kind)).step)
@@ -56,7 +56,8 @@ async def _reach(ends: Mail, src: int, kind: str, step: int) -> list[int]:
 @rule(LETTER_CHECKS, 2)
 async def letters_arrive_whole(ends: LetterEnds) -> None:
     """Every dtype, shape and note arrives bit for bit, and is told apart by kind and part."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     values = [*payloads(), numbers(100_001)]
     for part, payload in enumerate(values):
         note = (part, -(2**62), 2**62)[: part % 4]
@@ -75,7 +76,8 @@ async def letters_arrive_whole(ends: LetterEnds) -> None:
 @rule(LETTER_CHECKS, 2)
 async def the_newest_is_kept(ends: LetterEnds) -> None:
     """Check that a newer letter replaces one that nobody has taken, and none older follows."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     for step in (1, 5):
         here.post(1, "a", torch.full((9,), float(step)), step=step, note=(step,))
         here.post(1, "mark", torch.ones(1), step=step)
@@ -93,8 +95,9 @@ async def the_newest_is_kept(ends: LetterEnds) -> None:
 
 @rule(LETTER_CHECKS, 2, rate=LINE)
 async def an_older_one_is_taken_back(ends: LetterEnds) -> None:
-    """A thin line carries the newest, not all: 20 letters of a second each come within a few."""
-    here, there = ends.letters(0), ends.letters(1)
+    """A slow link carries the newest, not all: 20 letters of a second each come within a few."""
+    here = ends.letters(0)
+    there = ends.letters(1)
     for step in range(1, 21):
         here.post(1, "a", torch.full((int(LINE) // 4,), float(step)), step=step)
         await asyncio.sleep(0.01)
@@ -106,8 +109,9 @@ async def an_older_one_is_taken_back(ends: LetterEnds) -> None:
 
 @rule(LETTER_CHECKS, 2)
 async def frequent_letters_arrive(ends: LetterEnds) -> None:
-    """Letters that are sent faster than the way is long arrive, though newer ones follow."""
-    here, there = ends.letters(0), ends.letters(1)
+    """Letters sent at intervals below the latency arrive, though newer ones follow."""
+    here = ends.letters(0)
+    there = ends.letters(1)
     stopped = asyncio.Event()
 
     async def send() -> None:
@@ -127,7 +131,8 @@ async def frequent_letters_arrive(ends: LetterEnds) -> None:
 @rule(LETTER_CHECKS, 2)
 async def waiting_ends_with_news_or_in_time(ends: LetterEnds) -> None:
     """`mail` counts news, and returns at once where there is some that was not seen."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     seen = await there.mail(0, 0.0)
     expect(await there.mail(seen, 0.05) == seen, "no news in time")
     waiting = start(there.mail(seen))
@@ -143,7 +148,8 @@ async def waiting_ends_with_news_or_in_time(ends: LetterEnds) -> None:
 @rule(LETTER_CHECKS, 2)
 async def the_receiver_owns_its_letters(ends: LetterEnds) -> None:
     """Check that a letter is the receiver's own."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     payload = numbers(1000)
     here.post(1, "a", payload, step=1)
     letter = await _next(there, 0, "a")
@@ -155,7 +161,8 @@ async def the_receiver_owns_its_letters(ends: LetterEnds) -> None:
 @rule(LETTER_CHECKS, 2, rate=LINE)
 async def a_loss_is_silent(ends: LetterEnds) -> None:
     """Check that letters into a cut link are lost or late without an error; the next arrives."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     here.post(1, "a", torch.ones(9), step=1)
     await _next(there, 0, "a")
     ends.cut(0, 1)
@@ -170,7 +177,8 @@ async def a_loss_is_silent(ends: LetterEnds) -> None:
 @rule(LETTER_CHECKS, 2)
 async def values_must_be_finite(ends: LetterEnds) -> None:
     """NaN and infinity do not arrive, unless they are control traffic; the next one does."""
-    here, there = ends.letters(0), ends.letters(1)
+    here = ends.letters(0)
+    there = ends.letters(1)
     bad = torch.tensor([1.0, float("nan"), float("inf")])
     here.post(1, "a", bad, step=1)
     await asyncio.sleep(ends.keepalive_s / 4)

@@ -30,26 +30,26 @@ class Ends(Protocol):
     """Time that a busy machine may add to any limit; 0 where time is virtual."""
 
     async def kill(self, worker: int) -> None:
-        """Kill the worker's process, and tell the others that it is gone."""
+        """Kill the worker's process, and notify the others that it is gone."""
 
     async def revive(self, worker: int) -> None:
         """Start the worker's process again, and let the others know."""
 
     def cut(self, first: int, second: int) -> None:
-        """Cut the connection between the two silently."""
+        """Cut the link between two processes silently."""
 
     def restore(self, first: int, second: int) -> None:
-        """Restore the connection."""
+        """Restore the link between two processes."""
 
 
 class Endpoints(Ends, Protocol):
     """The transports of some workers."""
 
     def __getitem__(self, worker: int) -> Transport:
-        """The worker's transport; after `revive` the new one."""
+        """Return the worker's transport; after `revive` the new one."""
 
     def now(self) -> float:
-        """Seconds of the time in which the transports live."""
+        """Return the time of the transports' clock, in seconds."""
 
     async def under_way(self, src: int, dst: int, tag: Tag) -> None:
         """Wait until the receiver's side has begun to receive the message."""
@@ -59,7 +59,7 @@ class LetterEnds(Ends, Protocol):
     """The letter services of some workers and syncers."""
 
     def letters(self, worker: int) -> Mail:
-        """The place's end; after `revive` the new one."""
+        """Return a worker's or syncer's letter service; after `revive` the new one."""
 
 
 E_co = TypeVar("E_co", bound=Ends, covariant=True)
@@ -77,7 +77,7 @@ class RunsScenarios(Protocol[E_co]):
     ) -> None:
         """Start ends that know each other, run the scenario, end everything.
 
-        `rate`: bytes per second of each worker's line, each way; None: fast.
+        `rate`: bytes per second of each worker's link, each way; None: fast.
         """
 
 
@@ -135,7 +135,7 @@ async def expect_error(
 
 
 def same_bits(first: Tensor, second: Tensor) -> bool:
-    """Equal in dtype, shape and every bit."""
+    """Return whether two tensors are equal in dtype, shape and every bit."""
     if first.dtype != second.dtype or first.shape != second.shape:
         return False
     return torch.equal(
@@ -145,12 +145,12 @@ def same_bits(first: Tensor, second: Tensor) -> bool:
 
 
 def start(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-    """A task that does `work` meanwhile."""
+    """Start a task that runs `work`."""
     return asyncio.get_running_loop().create_task(work)
 
 
 async def left_over(known: Set[asyncio.Task[Any] | None]) -> Set[asyncio.Task[Any]]:
-    """Return the tasks beside the known ones that do not end by themselves.
+    """Return the tasks other than the known ones that do not end by themselves.
 
     gRPC's own may take a moment longer than the server that they belong to.
     """
@@ -160,12 +160,12 @@ async def left_over(known: Set[asyncio.Task[Any] | None]) -> Set[asyncio.Task[An
 
 
 def numbers(num_elements: int, seed: int = 0) -> Tensor:
-    """Normal random numbers, the same for the same seed."""
+    """Return normal random numbers, the same for the same seed."""
     return torch.randn(num_elements, generator=torch.Generator().manual_seed(seed))
 
 
 def payloads() -> list[Tensor]:
-    """One of each kind: dtypes, no dimension, no element, several dimensions, odd bytes."""
+    """Return payloads of each kind: dtypes, scalar, empty, several dimensions, odd bytes."""
     floats = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
     ints = [torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64]
     values = [numbers(37).to(dtype) for dtype in floats]

@@ -39,17 +39,17 @@ class CuttableLink:
         self.address = ""
 
     async def open(self) -> str:
-        """Listen; returns the address."""
+        """Start listening, and return the address."""
         self._server = await asyncio.start_server(self._connected, "127.0.0.1", 0)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self.address
 
     def cut(self) -> None:
-        """Let nothing through."""
+        """Stop forwarding, without closing any connection."""
         self._open.clear()
 
     def restore(self) -> None:
-        """Let everything through."""
+        """Resume forwarding."""
         self._open.set()
 
     def reset(self) -> None:
@@ -64,7 +64,7 @@ class CuttableLink:
         self._accepts = True
 
     async def close(self) -> None:
-        """End everything."""
+        """Close the listener and all connections."""
         self.reset()
         self.restore()
         if self._server is not None:

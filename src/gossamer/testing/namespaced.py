@@ -96,7 +96,7 @@ class RemoteEnd(Transport):
         self._line.close()
 
     def ask(self, what: str, *given: Any, answer: Answer | None = None) -> int:
-        """Have something done, or begun; return the number of the request."""
+        """Send a command to the agent, and return the number of the request."""
         number = self._number = self._number + 1
         begun = self._begun[number] = Future()
         if answer is not None:
@@ -116,7 +116,7 @@ class RemoteEnd(Transport):
             raise
 
     def set_peer(self, worker: int, address: str) -> None:
-        """Take the address at which another listens."""
+        """Give the agent the address at which a peer listens."""
         self.ask("set_peer", worker, address)
 
     def dispatch(self, message: Outgoing) -> RemoteTransfer:
@@ -138,7 +138,7 @@ class RemoteEnd(Transport):
         self.ask("peer_back", worker)
 
     def kill(self) -> None:
-        """End the process without a word."""
+        """Kill the process without notifying its peers."""
         os.kill(self.pid, signal.SIGKILL)
         self._gone.wait(PATIENCE_S)
 
@@ -152,10 +152,12 @@ class RemoteEnd(Transport):
 class _NamespacedEndpoints:
     """Implements `Endpoints`."""
 
-    def __init__(self, forge: _Forge, num_workers: int, hosts: Hosts, options: dict[str, Any]):
+    def __init__(
+        self, factory: _AgentFactory, num_workers: int, hosts: Hosts, options: dict[str, Any]
+    ):
         self.keepalive_s = float(options["limits"]["keepalive"])
         self.slack_s = SLACK_S
-        self._forge = forge
+        self._factory = factory
         self._hosts = hosts
         self._options = options
         self._cut: list[tuple[int, int]] = []
@@ -164,7 +166,7 @@ class _NamespacedEndpoints:
             self._introduce(worker)
 
     def _start(self, worker: int) -> RemoteEnd:
-        return self._forge.start(
+        return self._factory.start(
             {
                 **self._options,
                 "worker": worker,
@@ -214,8 +216,8 @@ class _NamespacedEndpoints:
         await asyncio.gather(*(end.close() for end in self._ends))
 
 
-class _Forge:
-    """Makes agents from one process that has imported everything."""
+class _AgentFactory:
+    """Forks agents from one process that has imported everything."""
 
     def __init__(self, folder: Path) -> None:
         self._socket = str(folder / "agents.sock")
@@ -225,7 +227,7 @@ class _Forge:
         )
 
     def start(self, options: dict[str, Any]) -> RemoteEnd:
-        """An agent."""
+        """Start an agent, and return its proxy."""
         assert self._parent.stdin is not None
         self._parent.stdin.write(json.dumps({**options, "socket": self._socket}) + "\n")
         self._parent.stdin.flush()
@@ -241,8 +243,8 @@ class _Forge:
 class NamespaceHarness:
     """Implements `Harness`; made by `namespaced`."""
 
-    def __init__(self, forge: _Forge, hosts: Hosts, certs: Path, limits: Limits) -> None:
-        self._forge = forge
+    def __init__(self, factory: _AgentFactory, hosts: Hosts, certs: Path, limits: Limits) -> None:
+        self._factory = factory
         self._hosts = hosts
         self._certs = certs
         self._limits = limits
@@ -261,7 +263,7 @@ class NamespaceHarness:
             "limits": asdict(self._limits),
             "rate": rate,
         }
-        ends = _NamespacedEndpoints(self._forge, num_workers, self._hosts, options)
+        ends = _NamespacedEndpoints(self._factory, num_workers, self._hosts, options)
 
         async def work() -> None:
             async with asyncio.timeout(_SCENARIO_S):
@@ -277,7 +279,7 @@ class NamespaceHarness:
 def namespaced(
     num_hosts: int, certs: Path, limits: Limits | None = None
 ) -> Iterator[NamespaceHarness]:
-    """A harness on `num_hosts` hosts of this machine, with mutual TLS.
+    """Yield a harness on `num_hosts` hosts of this machine, with mutual TLS.
 
     Args:
         num_hosts: the most workers of a scenario.
@@ -286,8 +288,8 @@ def namespaced(
     """
     limits = limits or Limits(keepalive=KEEPALIVE_S, untaken_max=500_000.0)
     with tempfile.TemporaryDirectory() as folder, shaped_hosts(num_hosts, mbit=MBIT) as hosts:
-        forge = _Forge(Path(folder))
+        factory = _AgentFactory(Path(folder))
         try:
-            yield NamespaceHarness(forge, hosts, certs, limits)
+            yield NamespaceHarness(factory, hosts, certs, limits)
         finally:
-            forge.close()
+            factory.close()

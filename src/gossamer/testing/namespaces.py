@@ -52,7 +52,7 @@ class Hosts:
 
     @property
     def hub_name(self) -> str:
-        """Of its namespace."""
+        """Return the name of the hub's namespace."""
         return f"{self.prefix}hub"
 
     def inside(self, host: int) -> list[str]:
@@ -64,15 +64,15 @@ class Hosts:
         return f"{NETWORK}.{host + 1}"
 
     def name(self, host: int) -> str:
-        """Of its namespace."""
+        """Return the name of a host's namespace."""
         return f"{self.prefix}w{host}"
 
     def cut(self, host: int) -> None:
-        """Pull the host's cable."""
+        """Cut a host's link to the hub."""
         _ip("-n", self.name(host), "link", "set", "eth0", "down")
 
     def restore(self, host: int) -> None:
-        """Put it back."""
+        """Restore a host's link to the hub."""
         _ip("-n", self.name(host), "link", "set", "eth0", "up")
 
     def sent_bytes(self, host: int) -> int:
@@ -81,22 +81,22 @@ class Hosts:
         return int(subprocess.check_output([*self.inside(host), "cat", path]))
 
     def part(self, first: int, second: int, *, both_ways: bool = True) -> None:
-        """Lose all that the first sends to the second, and back; their other traffic goes on."""
+        """Drop all packets from the first host to the second, and back; other traffic passes."""
         for here, there in ((first, second), (second, first))[: 1 + both_ways]:
             _neighbour(self, here, "replace", there, "lladdr", NOBODY, "nud", "permanent")
 
     def reunite(self, first: int, second: int, *, both_ways: bool = True) -> None:
-        """Let it through again."""
+        """Let the packets between two hosts through again, after `part`."""
         for here, there in ((first, second), (second, first))[: 1 + both_ways]:
             _neighbour(self, here, "del", there)
 
 
 @contextmanager
 def shaped_hosts(num_hosts: int, *, mbit: float, mtu: int = 9000) -> Iterator[Hosts]:
-    """`num_hosts` hosts on links of `mbit` Mbit/s each way, removed at the end.
+    """Yield `num_hosts` hosts on links of `mbit` Mbit/s each way, removed at the end.
 
     Args:
-        mtu: bytes of the largest packet. With 9000 headers take 0.7 % of the line, with Ethernet's
+        mtu: bytes of the largest packet. With 9000 headers take 0.7 % of the link, with Ethernet's
             usual 1500 4.5 %; and a slow start after a rest ends sooner.
     """
     hosts = Hosts(f"g{os.getpid()}n{next(_numbers)}")
@@ -116,10 +116,11 @@ def shaped_hosts(num_hosts: int, *, mbit: float, mtu: int = 9000) -> Iterator[Ho
 
 
 def _plug_in(hosts: Hosts, hub: str, host: int, mbit: float, mtu: int) -> None:
-    name, port = hosts.name(host), f"p{host}"
+    name = hosts.name(host)
+    port = f"p{host}"
     _ip("netns", "add", name)
     _ip("-n", name, "link", "set", "lo", "up")
-    # Where several flows share a link, plain sockets with BBR use 74 % of such a line and with Reno
+    # Where several flows share a link, plain sockets with BBR use 74 % of such a link and with Reno
     # 99 %: what is measured here shall be our transport, and not the kernel's congestion control.
     subprocess.run(
         [*hosts.inside(host), "sysctl", "-qw", "net.ipv4.tcp_congestion_control=reno"], check=True
@@ -155,7 +156,7 @@ def _plug_in(hosts: Hosts, hub: str, host: int, mbit: float, mtu: int) -> None:
 
 
 def _neighbour(hosts: Hosts, here: int, verb: str, there: int, *more: str) -> None:
-    """Say where `here` finds `there` on the wire."""
+    """Change the entry of host `there` in the neighbour table of host `here`."""
     _ip("-n", hosts.name(here), "neigh", verb, hosts.address(there), *more, "dev", "eth0")
 
 

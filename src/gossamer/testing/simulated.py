@@ -1,4 +1,4 @@
-"""The conformance suite's harness over the simulated world's message service."""
+"""The conformance suite's harness over the simulator's network."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class _SimulatedEndpoints:
         return self._endpoints[worker]
 
     def _others(self, worker: int) -> list[SimEndpoint]:
-        return [endpoint for place, endpoint in enumerate(self._endpoints) if place != worker]
+        return [endpoint for peer_id, endpoint in enumerate(self._endpoints) if peer_id != worker]
 
     def now(self) -> float:
         return self._loop.time_ns() / NS_PER_S

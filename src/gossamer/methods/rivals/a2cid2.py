@@ -77,7 +77,7 @@ class Copies:
     time: float = 0.0
 
     def flow_to(self, time: float) -> None:
-        """The exact flow: x + xt stays, and x - xt shrinks by exp(-2 eta s)."""
+        """Apply the exact flow up to `time`: x + xt stays, and x - xt shrinks by exp(-2 eta s)."""
         share = -math.expm1(-2 * self.eta * max(0.0, time - self.time)) / 2
         self.time = max(self.time, time)
         if share > 0:
@@ -172,7 +172,7 @@ class A2CiD2(Method):
             meetings.held()
 
     def _constants(self, ctx: Context, round_: Round) -> tuple[float, float]:
-        """(eta, alpha_tilde), from the graph of those who take part."""
+        """Return (eta, alpha_tilde), from the graph of the round's members."""
         members = round_.members.workers
         edges = self.topology.edges(ctx.seed, round_.index, members)
         if not edges:  # nobody to meet

@@ -9,7 +9,7 @@ Source:     X. Lian et al., "Asynchronous Decentralized Parallel Stochastic Grad
 Update      steps of worker i, one after the other, never waiting for the network:
                     xh  = x_i;   g = grad f_i(xh)                x_i may change meanwhile
                     x_i <- InnerOpt(x_i, g)
-            meetings of worker i, one after the other, beside the steps:
+            meetings of worker i, one after the other, during the steps:
                     x_i, x_j <- (x_i + x_j) / 2                  atomically
 
 Symbols     paper    here                  unit / shape     default  where the default comes from

@@ -78,13 +78,14 @@ class AnytimeSGD(Method):
             await self.local_steps(ctx, state, round_.index * self.inner_steps + 1)
 
     async def local_steps(self, ctx: Context, state: AnytimeState, first: int) -> None:
-        """The steps of one round, of which the first is step `first` of the run."""
+        """Do the steps of one round, of which the first is step `first` of the run."""
         x = ctx.replica.parameters
         for t in range(first, first + self.inner_steps):
             (gradient,) = await ctx.gradients([x])
             if self.weights == "linear":
                 _, gamma, weight = theory_momenta(t)
             else:
-                gamma, weight = 1 / (t + 1), 1.0
+                gamma = 1 / (t + 1)
+                weight = 1.0
             state.iterate.sub_(gradient, alpha=weight * ctx.replica.learning_rate)
             anytime_(x, state.iterate, gamma=gamma)

@@ -45,8 +45,8 @@ Cost        sent per worker and round: its P values; by the server: P values.
 
 Fails       a worker that has no answer within the deadline trains on; its next outer gradient has
             both rounds in it, unless the server had merged the first: then that one is refused and
-            the worker goes on from the server's model. So each counts at most once. When the server
-            dies, it returns with its last checkpoint, made before each answer. A worker that
+            the worker continues from the server's model. So each counts at most once. When the
+            server dies, it returns with its last checkpoint, made before each answer. A worker that
             returns asks for the server's model first. One that diverges sends nothing more.
             A server that has lost its checkpoints takes a worker's anchor, with v = A = 0. An outer
             gradient whose answer was lost before that may then count twice. A worker that ends
@@ -85,20 +85,20 @@ from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_mome
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.training.replica import Replica
 
-UNKNOWN = -1  # no number of outer gradients: until the server has said one, it refuses them
+UNKNOWN = -1  # no number of outer gradients: until the server has sent one, it refuses them
 _NOTED = range(UNKNOWN, COUNTS.stop)  # by a worker with its outer gradient
 
 
 @dataclass(kw_only=True)
 class AsyncWorkerState(MethodState):
-    """The server's model [P] as this worker received it last, and what it said.
+    """The server's model [P] as this worker received it last, and the counters sent with it.
 
     Args:
         version: of the model: arrivals that are in it.
         taken: of this worker's outer gradients, how many are in it.
         asked: letters of this worker to which an answer is due, so far.
         samples: trained on since it received the model.
-        steps: H_i for the next round; 0 before the server has said it.
+        steps: H_i for the next round; 0 before the server has sent it.
         owner: whose state this is; another worker's after a donation.
         doublings: of the deadline, which was too short for the server's answer.
     """
@@ -165,8 +165,10 @@ class AsyncDiLoCo(Method):
         return AsyncWorkerState(anchor=replica.parameters.clone())
 
     async def run(self, ctx: Context, state: MethodState) -> None:
-        ctx, state = with_letters(ctx), state_of(AsyncWorkerState, state)
-        (server,), replica = ctx.syncers, ctx.replica
+        ctx = with_letters(ctx)
+        state = state_of(AsyncWorkerState, state)
+        (server,) = ctx.syncers
+        replica = ctx.replica
         if state.owner not in (-1, ctx.worker):  # a donor's, whose progress is the donor's to send
             state.asked = state.asked + 1
             state.taken = UNKNOWN
@@ -177,7 +179,8 @@ class AsyncDiLoCo(Method):
         state.owner = ctx.worker
         merges = MergeWatch(ctx, 1)
         async for _ in ctx.rounds(state):
-            steps, began_s = state.steps or self.inner_steps, ctx.now()
+            steps = state.steps or self.inner_steps
+            began_s = ctx.now()
             report = await ctx.train(steps)
             step_ns = round((ctx.now() - began_s) / steps * 1e9)
             replica.steps_completed += self.inner_steps - steps  # the schedule goes by rounds
@@ -196,12 +199,14 @@ class AsyncDiLoCo(Method):
         merges.check(ctx.syncers, has_merge=state.version > 0)
 
     async def _receive(self, ctx: LetterContext, state: AsyncWorkerState) -> bool:
-        """Wait for the server's answer, and return whether it came; training goes on without it.
+        """Wait for the server's answer, and return whether it came; training continues either way.
 
         The link may need longer than the deadline for the model, and the next letter replaces this
         one: so each time that a server which is there does not answer, the next wait is longer.
         """
-        (server,), parameters, seen = ctx.syncers, ctx.replica.parameters, 0
+        (server,) = ctx.syncers
+        parameters = ctx.replica.parameters
+        seen = 0
         began_s = ctx.now()
         answer: Letter | None = None
         while answer is None or answer.note[0] < state.asked:
@@ -256,7 +261,7 @@ class AsyncDiLoCo(Method):
                     records = await ctx.compute(self._take, ctx, state, letter)
                     for name, value in records.items():
                         ctx.record(name, float(value))
-                    await ctx.checkpoint(state)  # before the answer: what is merged stays merged
+                    await ctx.checkpoint(state)  # before the answer, so that no merge is undone
                     await self._answer(ctx, state, worker, letter.step)
 
     async def _has_model(
@@ -293,9 +298,10 @@ class AsyncDiLoCo(Method):
     def _take(self, ctx: LetterContext, state: AsyncServerState, letter: Letter) -> dict[str, int]:
         """Apply a worker's outer gradient by one outer step, unless part of it is in the model.
 
-        Returns what is to be recorded of it.
+        Returns the metrics to record for it.
         """
-        worker, (taken, version, samples, step_ns) = letter.src, letter.note
+        worker = letter.src
+        taken, version, samples, step_ns = letter.note
         state.step_ns[worker] = step_ns
         state.sender = worker
         state.asked = letter.step
@@ -331,15 +337,16 @@ class AsyncDiLoCo(Method):
         state.answers += 1
         steps = self._steps_of(ctx, state, worker)
         note = (asked, max(0, int(state.taken[worker])), state.arrivals, steps)
-        model = await ctx.compute(state.point.clone)  # Theta goes on meanwhile
+        model = await ctx.compute(state.point.clone)  # Theta may change meanwhile
         payload = await ctx.compute(payload_of, ctx, model)
         ctx.post(worker, "model", payload, step=state.answers, note=note)
 
     def _steps_of(self, ctx: LetterContext, state: AsyncServerState, worker: int) -> int:
-        """H_i, by the speeds of the workers that are there or have done all their rounds."""
+        """Return H_i, by the speeds of the workers that are there or have done all their rounds."""
         if self.local_steps == "equal":
             return self.inner_steps
-        connected, taken = ctx.connected(), state.taken.tolist()
+        connected = ctx.connected()
+        taken = state.taken.tolist()
         rows = {
             m: Row(0, step_ns / 1e9)
             for m, step_ns in enumerate(state.step_ns.tolist())

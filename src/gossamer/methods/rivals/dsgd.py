@@ -110,7 +110,7 @@ class DSGD(Method):
     async def _combine_then_adapt(
         self, ctx: Context, round_: Round, neighbours: Neighbours, step: int
     ) -> None:
-        """The mix and the gradient start from the same parameters and run side by side."""
+        """Run the mix and the gradient concurrently, both from the same parameters."""
         replica = ctx.replica
         mixed = replica.parameters.clone()
         async with ctx.task_group() as tasks:
@@ -122,13 +122,13 @@ class DSGD(Method):
 
     def mix_of_step(self, step: int) -> int | None:
         """Return the number of the mix that belongs to a step, from 0; None for a local step."""
-        cycle, place = divmod(step, self.local_steps + self.gossip_steps)
-        if place < self.local_steps:
+        cycle, position = divmod(step, self.local_steps + self.gossip_steps)
+        if position < self.local_steps:
             return None
-        return cycle * self.gossip_steps + place - self.local_steps
+        return cycle * self.gossip_steps + position - self.local_steps
 
     def _neighbours(self, ctx: Context, round_: Round, mix: int) -> Neighbours:
-        """(peer, W_ij) of one mix: a pure function of seed, mix and members."""
+        """Return (peer, W_ij) of one mix: a pure function of seed, mix and members."""
         graph = mixing_graph(
             self.topology,
             self.weights,

@@ -41,9 +41,9 @@ Cost        sent per worker and round: 2 (M-1)/M P values, overlapped with all H
 
 Fails       as DiLoCo: the all-reduce is repeated until it succeeds, here behind training. The
             workers differ by shares of 1 / M of their latest outer gradients, filtered by the outer
-            optimizer, which do not add up from round to round, whatever the members are. Who
-            returns has a donor's state, and adds the donor's outer gradient to one more average. A
-            non-finite outer gradient ends the worker that made it.
+            optimizer, which do not add up from round to round, whatever the members are. A worker
+            that returns has a donor's state, and adds the donor's outer gradient to one more
+            average. A non-finite outer gradient ends the worker that made it.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ class EagerDiLoCo(Method):
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(EagerDiLoCoState, state)
         replica = ctx.replica
-        mean, delta = torch.empty_like(state.anchor), torch.empty_like(state.anchor)
+        mean = torch.empty_like(state.anchor)
+        delta = torch.empty_like(state.anchor)
         async for round_ in ctx.rounds(state):
             await ctx.compute(mean.copy_, state.latest)
             async with ctx.task_group() as tasks:
@@ -127,7 +128,7 @@ class EagerDiLoCo(Method):
     async def _average(
         self, ctx: Context, round_: Round, state: EagerDiLoCoState, latest: Tensor
     ) -> Round:
-        """The mean of all latest outer gradients, in place; there is none in the first round."""
+        """Average the latest outer gradients in place; there are none in the first round."""
         if not state.group:
             return round_
         return await all_reduce_until_complete(ctx, round_, "outer", latest)

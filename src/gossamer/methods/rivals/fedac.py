@@ -109,7 +109,7 @@ class FedAC(Method):
         average.copy_(middle).sub_(gradient, alpha=eta)
 
     def couplings(self, eta: float) -> tuple[float, float, float]:
-        """gamma, alpha and beta of FedAc-I."""
+        """Return gamma, alpha and beta of FedAc-I."""
         if eta == 0:  # a schedule may end there: the limit, in which nothing moves
             return 0.0, math.inf, math.inf
         gamma = max(math.sqrt(eta / (self.strong_convexity * self.inner_steps)), eta)

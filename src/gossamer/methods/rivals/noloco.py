@@ -39,7 +39,7 @@ Cost        sent per worker and round: 2 P values to one peer, blocking; in grou
             2 (n - 1)/n times as much, and a byte per peer for the vote
             extra memory: 2 P (phi, delta), and 2 P while the pair's vectors are on their way
 
-Fails       a pair that fails goes on alone: each has its own D, and c = 0. Both vectors are one
+Fails       a pair that fails continues alone: each has its own D, and c = 0. Both vectors are one
             message, so that they are mixed both or not at all. In groups of more than two the
             survivors average. A non-finite vector ends the worker that made it.
 """
@@ -104,7 +104,7 @@ class NoLoCo(Method):
     )
 
     def largest_gamma(self, num_workers: int) -> float:
-        """The pull at which disagreement stops shrinking in mean square, without gradients."""
+        """Return the gamma at which mean-square disagreement stops shrinking, without gradients."""
         seen = pull_of_random_groups(num_workers, self.group_size)
         return 2 * (1 - self.alpha**2) / (1 + self.alpha * (1 - 2 * seen))
 
@@ -139,7 +139,7 @@ class NoLoCo(Method):
             await synchronise_buffers(ctx, round_, group)
 
     def _progress_and_point(self, replica: Replica, state: NoLoCoState) -> Tensor:
-        """theta - phi, and phi [2 P]."""
+        """Return theta - phi and phi, concatenated [2 P]."""
         both = state.point.new_empty(2 * len(state.point))
         progress, point = both.chunk(2)
         progress.copy_(replica.parameters).sub_(state.point)

@@ -134,7 +134,7 @@ class SlowMo(Method):
         replica.parameters.copy_(start).sub_(momentum, alpha=self.alpha * learning_rate)
 
     async def _gossip(self, ctx: Context, round_: Round) -> None:
-        """H steps, each followed by a mix with the neighbours."""
+        """Do H steps, each followed by a mix with the neighbours."""
         for step in range(self.inner_steps):
             await ctx.train(1)
             graph = mixing_graph(
