@@ -31,7 +31,7 @@ from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
-from gossamer.sim.world import World
+from gossamer.sim.world import Simulation
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
@@ -182,7 +182,7 @@ def test_no_round_passes_over_the_model_in_the_networks_thread(
         (Boundaries, "_measure"), (Boundaries, "before_write"), (Boundaries, "after_train"),
     ]:  # fmt: skip
         monkeypatch.setattr(place, function, passes.allowing(getattr(place, function)))
-    monkeypatch.setattr(World, "run", passes.forbidding(World.run))
+    monkeypatch.setattr(Simulation, "run", passes.forbidding(Simulation.run))
     with passes, passes.allow():
         simulate(method=method, task=task, workers=4, rounds=2, measure=Measure(every=0))
     assert passes.found == []

@@ -114,6 +114,7 @@ MOVED = {
     "preparing": "recipe.validation",
     "recipe_reference": "recipe.reference",
     "references": "utils.class_loading",
+    "replay.course": "replay.replayer",
     "seeding": "utils.seeding",
     "shell": "utils.shell",
     "sim.bandwidth": "reproduce.bandwidth",

@@ -17,7 +17,7 @@ from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
 from gossamer.errors import GossamerError, RunFailed, kind_of
 from gossamer.replay.messages import MessageStore
-from gossamer.replay.player import Kept, Player
+from gossamer.replay.player import Player, StartStates
 from gossamer.replay.tapes import TapedPart
 from gossamer.sim.clock import VirtualLoop
 
@@ -62,7 +62,7 @@ class Replay:
         self._job = job
         self._tell = tell
         self._until = until
-        self._kept = Kept(parts)
+        self._kept = StartStates(parts)
         self._store = MessageStore()
         self._waiting: dict[int, deque[TapedPart]] = {}
         for part in parts:

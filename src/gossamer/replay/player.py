@@ -17,14 +17,14 @@ from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
-from gossamer.replay.course import TapeReplayer
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
+from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.tapes import Reader, TapedPart
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import join_tag
 from gossamer.runtime.progress import Progress
 from gossamer.runtime.state_transfer import Donation, accept, donate, pack
-from gossamer.sim.disks import OwnCheckpoint
+from gossamer.sim.disks import MemoryCheckpoint
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 
@@ -32,7 +32,7 @@ R = TypeVar("R")
 
 
 class _Everybody(MemberLog):
-    """A log in which everybody takes part in all rounds: the tape has what was different."""
+    """A log in which every worker takes part in all rounds; the tape has the exceptions."""
 
     def takes_part(self, worker: int, round_index: int) -> bool:
         return True
@@ -44,15 +44,15 @@ class _Everybody(MemberLog):
 _EVERYBODY = _Everybody(())
 
 
-class Kept:
+class StartStates:
     """The states from which joiners and restarted processes continue.
 
     Args:
         parts: all of the run; their starts say which states are needed.
 
     Attributes:
-        given: place, generation and round of the states that joiners have taken.
-        saved: place and number of the checkpoints that processes have gone on from.
+        given: donor, generation and round of the states that joiners have taken.
+        saved: peer id and number of the checkpoints that processes have resumed from.
     """
 
     def __init__(self, parts: Sequence[TapedPart]) -> None:
@@ -72,7 +72,7 @@ class Kept:
             )
         }
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
-        self.checkpoints: dict[tuple[int, int], OwnCheckpoint] = {}
+        self.checkpoints: dict[tuple[int, int], MemoryCheckpoint] = {}
 
 
 class _Trainer:
@@ -112,7 +112,7 @@ class _Trainer:
 
 
 def _at_once(work: Callable[[], R]) -> Awaitable[R]:
-    """Do arithmetic when it is asked for, as the thread beside a network's loop does."""
+    """Do arithmetic immediately, as a cluster process's compute thread begins it."""
     try:
         return _returned(work())
     except GossamerError as error:
@@ -128,17 +128,18 @@ async def _raised(error: GossamerError) -> Any:
 
 
 class Player:
-    """Replays one part.
+    """Replays one part of a process's tape.
 
     Args:
         job: the run's, for as many workers as its process had.
-        kept: gives the state that it goes on from, and takes those that others do.
+        kept: has the state that this part starts from, and receives those that other parts need.
         until: rounds after which a worker's vectors are wanted; None: those of its end.
-        passed: hears of each boundary that is passed: rounds completed, and whether the parameters
-            are those of the run.
+        passed: called at each boundary with the rounds completed, and whether the parameters equal
+            those of the taped run.
 
     Attributes:
-        has_reached: whether it has done `until` rounds; it may go on, as others need what it sends.
+        has_reached: whether it has done `until` rounds; it may continue, as others need its
+            messages.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class Player:
         part: TapedPart,
         job: Job,
         store: MessageStore,
-        kept: Kept,
+        kept: StartStates,
         *,
         until: int | None,
         passed: Callable[[Player, int, bool], None],
@@ -199,7 +200,7 @@ class Player:
             beside=_at_once if self.part.computes_in_thread else None,
         )
 
-    # ----------------------------------------------------------------------------------- its turns
+    # ------------------------------------------------------------------------------------ stepping
 
     @property
     def is_over(self) -> bool:
@@ -207,7 +208,7 @@ class Player:
         return self.task is not None and self.reader.next() is None
 
     def is_ready(self) -> bool:
-        """Return whether it can go on, or is over."""
+        """Return whether the part can advance, or is over."""
         if self.task is None:
             about = self.part.about
             key = about["donor"], about["generation"], about["round"]
@@ -219,7 +220,7 @@ class Player:
         return self.recorder.is_asked(event) and self.recorder.missing() is None
 
     async def advance(self) -> None:
-        """Begin, or let the next event through."""
+        """Start the method, or release its next event."""
         if self.task is None:
             await self._start()
         elif self.task.done():
@@ -230,13 +231,14 @@ class Player:
 
     @property
     def time_s(self) -> float:
-        """Return when its next event came, by the clock of its machine."""
-        event, started = self.reader.next(), self.part.process["time_s"]
+        """Return the time of the part's next event, by its host's clock."""
+        event = self.reader.next()
+        started = self.part.process["time_s"]
         passed_us = 0 if event is None else max(0, event.passed_us)
         return float(started + (self.recorder.time_us + passed_us) / 1e6)
 
     def waits_for(self) -> str:
-        """Return what keeps it from going on, as text."""
+        """Return a description of what the part waits for."""
         if self.task is None:
             missing = self.recorder.missing(begins=True)
             return f"waits for {missing or 'the state of its donor'}, which was not sent"
@@ -249,15 +251,16 @@ class Player:
     # --------------------------------------------------------------------------------------- start
 
     async def _start(self) -> None:
-        """Take the state that the process went on from, and begin the method."""
-        method, state = self._job.method, await self._first_state()
+        """Load the state that the process started from, and start the method."""
+        method = self._job.method
+        state = await self._first_state()
         self.state = state
         if self.is_worker:
             settle(state, self.replica)
         self._ctx.encoding = method.encoding(state)
         self._ctx.recorder = self.recorder
         run = method.run if self.is_worker else method.run_syncer
-        self.task = asyncio.create_task(run(self._ctx, state), name=f"place {self.peer_id}")
+        self.task = asyncio.create_task(run(self._ctx, state), name=f"peer-{self.peer_id}")
 
     async def _first_state(self) -> MethodState:
         method = self._job.method
@@ -276,7 +279,7 @@ class Player:
             return self._checkpoint(about["round"]).restore(replica, type(blank))
         return blank if about["start"] == "seed" else await self._take_donation(blank)
 
-    def _checkpoint(self, number: int) -> OwnCheckpoint:
+    def _checkpoint(self, number: int) -> MemoryCheckpoint:
         checkpoint = self._kept.checkpoints.get((self.peer_id, number))
         if checkpoint is None:
             raise RunFailed(
@@ -303,7 +306,8 @@ class Player:
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Keep the state where other processes continue from it."""
-        kept, generation = self._kept, self._sender.generation
+        kept = self._kept
+        generation = self._sender.generation
         if self.is_worker:
             completed = number = state.rounds_completed
             if (self.peer_id, generation, completed) in kept.given:
@@ -315,15 +319,16 @@ class Player:
         self._keep(state, number)
 
     def _keep(self, state: MethodState, number: int) -> None:
-        """Keep a checkpoint that a process has gone on from."""
+        """Keep a checkpoint if a process has resumed from it."""
         if (self.peer_id, number) in self._kept.saved:
-            checkpoint = OwnCheckpoint.of(self.replica, state, self._sender.generation)
+            checkpoint = MemoryCheckpoint.of(self.replica, state, self._sender.generation)
             self._kept.checkpoints[self.peer_id, number] = checkpoint
 
     def _note_passed(self, completed: int, is_equal: bool) -> None:
         if self.has_reached:
             return
-        self.completed, self.has_reached = completed, completed == self._until
+        self.completed = completed
+        self.has_reached = completed == self._until
         if not self.has_finished:
             replica = self.replica
             self._at_boundary = (

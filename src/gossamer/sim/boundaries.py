@@ -62,13 +62,13 @@ class Boundaries:
         self._inner: dict[int, dict[int, Tensor]] = {}  # by round, worker: end of the inner phase
         self._snapshots = Snapshots(run, can_be_saved, self._content, self._restore, saved)
         self.resume = self._snapshots.resume
-        self.disturb = self._snapshots.abandon
+        self.abandon_checkpoints = self._snapshots.abandon
 
     def pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Record that a worker is at the boundary before round `state.rounds_completed`."""
         index = state.rounds_completed
         is_to_save = self._ending.reach(index)
-        is_complete = not self._snapshots.is_going_on and self._note_passing(ctx, index)
+        is_complete = not self._snapshots.is_resuming and self._note_passing(ctx, index)
         written = self._snapshots.pass_boundary(ctx.worker, state, begins=is_to_save)
         if is_complete or written is not None:
             self._ending.complete(
@@ -181,7 +181,7 @@ class Boundaries:
 
     def after_train(self, replica: Replica) -> None:
         """Keep the parameters at the end of the inner steps, where workers differ most."""
-        is_measured = self._run.measure.inner_consensus and not self._snapshots.is_going_on
+        is_measured = self._run.measure.inner_consensus and not self._snapshots.is_resuming
         if is_measured and self._run.engine.real:
             round_index = self._run.stats[replica.worker].round_started
             round_ = self._inner.setdefault(round_index, {})
@@ -189,7 +189,7 @@ class Boundaries:
 
     def record(self, round_index: int, name: str, value: float) -> None:
         """Keep a worker's metric of a round for the report."""
-        if not self._snapshots.is_going_on:
+        if not self._snapshots.is_resuming:
             self._records.setdefault(round_index, {}).setdefault(name, []).append(value)
 
     # ----------------------------------------------------------------------------- checkpoints

@@ -114,7 +114,7 @@ class CheckpointWriter:
         temporary = folder.with_name(f".{folder.name}.partial")
         remove(temporary)
         temporary.mkdir(parents=True)
-        run.post.start_log(round_index)
+        run.messages.start_log(round_index)
         flying = [
             {"flow": flow_to_json(flow), "snapshot": flow.snapshot()}
             for flow in run.network.active_flows()
@@ -143,7 +143,7 @@ class CheckpointWriter:
 
     def abandon(self, run: RunState) -> None:
         """Drop this checkpoint, as a process has ended or returned."""
-        run.post.take_log(self.round_index)
+        run.messages.take_log(self.round_index)
         run.letters.end_snapshot()
         shutil.rmtree(self._temporary, ignore_errors=True)  # gone already where the disk is full
 
@@ -213,7 +213,7 @@ class CheckpointWriter:
             "begun": self.begun,
             "places": {str(peer_id): saved for peer_id, saved in sorted(self.processes.items())},
             "letters": letters,
-            "later": run.post.take_log(self.round_index),
+            "later": run.messages.take_log(self.round_index),
             "history": run.history,
             "observed": observed[0],
             "ledger": [list(entry) for entry in self.ledger + rest],
@@ -236,7 +236,7 @@ def _rotate(newest: Path) -> None:
 
 
 @dataclass(frozen=True)
-class SavedPlace:
+class SavedProcess:
     """A worker or syncer as it was at its own instant, or when its process ended.
 
     Args:
@@ -271,7 +271,7 @@ class Saved:
     time_ns: int
     members: dict[str, Any]  # see `gossamer.membership.persistence`
     next_look: tuple[int, bool] | None  # see `RunState`
-    processes: dict[int, SavedPlace]
+    processes: dict[int, SavedProcess]
     finished: list[int]
     num_joins: int
     history: list[dict[str, Any]]
@@ -283,7 +283,7 @@ class Saved:
     observed: Content
 
     @property
-    def going_on(self) -> set[int]:
+    def resuming(self) -> set[int]:
         """Return the peer ids whose processes continue in a resumed run."""
         saved = self.processes.items()
         return {p for p, one in saved if one.scalars is not None and one.absence is None}
@@ -372,14 +372,14 @@ def _read(path: Path) -> dict[str, Tensor]:
     return dict(StoredTensors(path))
 
 
-def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> SavedPlace:
+def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> SavedProcess:
     saved = document["places"][peer_id]
     name = _name_of(int(peer_id), is_syncer=saved["syncer"])
     tensors: Mapping[str, Tensor] = StoredTensors(folder / f"{name}.safetensors")  # read when used
     if is_unsealed(document):
         saved, tensors = upgrade_place(document, saved, dict(tensors))
     absence = saved["absence"]
-    return SavedPlace(
+    return SavedProcess(
         time_ns=saved["time_ns"],
         tensors=tensors,
         scalars=saved["state"],

@@ -22,8 +22,9 @@ def new_context(
     boundary: Callable[[WorkerContext, MethodState], Awaitable[None]],
     report: Callable[[], None] = lambda: None,
 ) -> WorkerContext:
-    """Return a context for the worker or syncer at `place`; the rest as in `WorkerContext`."""
-    replica, is_worker = run.replicas[peer_id], peer_id not in run.syncers
+    """Return a context for the worker or syncer `peer_id`; other arguments: see `WorkerContext`."""
+    replica = run.replicas[peer_id]
+    is_worker = peer_id not in run.syncers
     return WorkerContext(
         worker=peer_id,
         spec=run.spec,
@@ -49,17 +50,19 @@ def new_context(
 def patience_of(
     run: RunState, peer_id: int, is_working: Callable[[], bool], warn: Callable[[str, str], None]
 ) -> Patience:
-    """Return a new `Patience` of the worker at `place`, which hears its queries from now on."""
+    """Return a new `Patience` for a worker, and route the worker's queries to it."""
 
     def send(message: Outgoing) -> None:
         now_ns = run.loop.time_ns()
         if run.plan.hangs[peer_id].covered_until(now_ns) <= now_ns:  # it is not frozen
-            run.post.send(peer_id, message, 0)  # with no bytes, so that no transfer takes longer
+            run.messages.send(
+                peer_id, message, 0
+            )  # with no bytes, so that no transfer takes longer
 
     patience = Patience(
         peer_id, run.deadline_s, run.stats[peer_id], send=send, is_working=is_working, warn=warn
     )
-    run.post.boxes[peer_id].extender = patience
+    run.messages.boxes[peer_id].extender = patience
     return patience
 
 

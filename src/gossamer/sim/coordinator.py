@@ -127,7 +127,7 @@ class SimCoordinator:
             return
         self._finished_unconfirmed()
         self._store = stored.dump(self._run.membership)
-        self._boundaries.disturb()
+        self._boundaries.abandon_checkpoints()
         self._loop.call_at_ns(self._plan.coordinator.covered_until(now_ns), self._restart)
 
     def _restart(self) -> None:
@@ -232,7 +232,7 @@ class SimCoordinator:
         if self._connected.get(process.peer_id) is not process:
             return
         self._collect_report(process)
-        self._boundaries.disturb()
+        self._boundaries.abandon_checkpoints()
         now_ns = self._loop.time_ns()
         self._loop.call_weakly_at_ns(now_ns + self._keepalive_ns, self._drop_connection, process)
         self._schedule_next_outage(process)
@@ -367,7 +367,7 @@ class SimCoordinator:
         if kind == "lost":
             loss = {name: fields[name] for name in ("worker", "cause", "reason")}
             self._run.report_loss({**loss, "time_s": now_s})
-            self._boundaries.disturb()
+            self._boundaries.abandon_checkpoints()
         elif kind == "joined" and fields["donor"] is not None:
             joined = {name: fields[name] for name in ("worker", "donor", "round")}
             self._run.emit("joined", {**joined, "time_s": now_s})

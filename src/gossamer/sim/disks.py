@@ -28,8 +28,8 @@ from gossamer.training.replica import Replica
 
 
 @dataclass(frozen=True)
-class OwnCheckpoint:
-    """One worker at a round boundary; the tensors are copies."""
+class MemoryCheckpoint:
+    """A checkpoint in memory of one worker at a round boundary; the tensors are copies."""
 
     generation: int
     tensors: dict[str, Tensor]
@@ -38,7 +38,7 @@ class OwnCheckpoint:
     left_out: Sequence[int] = ()  # see `Offer`
 
     @classmethod
-    def of(cls, replica: Replica, state: MethodState, generation: int) -> OwnCheckpoint:
+    def of(cls, replica: Replica, state: MethodState, generation: int) -> MemoryCheckpoint:
         """Copy a worker's state."""
         tensors = tensors_by_name(replica, state_tensors(state)) | moments_of(replica)
         return cls(
@@ -64,7 +64,7 @@ class Disk:
 
     def __init__(self, every: int) -> None:
         self._every = every
-        self._saved: dict[int, OwnCheckpoint] = {}
+        self._saved: dict[int, MemoryCheckpoint] = {}
 
     def save(
         self, replica: Replica, state: MethodState, generation: int, left_out: list[int]
@@ -74,7 +74,7 @@ class Disk:
         if not self._every or not completed or completed % self._every:
             return
         self._saved[completed] = replace(
-            OwnCheckpoint.of(replica, state, generation), left_out=left_out
+            MemoryCheckpoint.of(replica, state, generation), left_out=left_out
         )
         for old in sorted(self._saved)[:-CHECKPOINTS_KEPT]:
             del self._saved[old]
@@ -95,7 +95,7 @@ class Disk:
     def refill(self, plain: dict[str, Any], tensors: dict[str, Tensor]) -> None:
         """Restore the checkpoints that `content` returned."""
         self._saved = {
-            int(completed): OwnCheckpoint(tensors=below(f"{completed}.", tensors), **own)
+            int(completed): MemoryCheckpoint(tensors=below(f"{completed}.", tensors), **own)
             for completed, own in plain.items()
         }
 

@@ -1,4 +1,4 @@
-"""The state of a simulated run that its parts share: clock, network, replicas, books."""
+"""The state that the parts of a simulated run share: clock, network, replicas, statistics."""
 
 from __future__ import annotations
 
@@ -60,7 +60,10 @@ class Lifetime(Progress):
 
 
 def count_peers(method: Method, num_workers: int, faults: Faults) -> int:
-    """Return how many places a run has. Raises `ConfigError` where its workers cannot be more."""
+    """Return the number of workers, syncers and later joiners of a run.
+
+    Raises `ConfigError` if workers are to join a method that has a fixed number of them.
+    """
     newcomers = len(faults.join_times)
     if newcomers and not method.takes_newcomers:
         raise ConfigError(
@@ -74,8 +77,8 @@ DEADLINE_FLOOR_S = 60.0
 
 
 @dataclass(frozen=True)
-class WorldSettings:
-    """The settings that decide the course of a simulated run.
+class SimulationSettings:
+    """The settings that decide the outcome of a simulated run.
 
     Args:
         cuts_averages: see `gossamer.comm.context.Context`.
@@ -96,21 +99,22 @@ class WorldSettings:
 
 
 class RunState:
-    """Workers have the places 0 .. num_workers - 1, syncers those that follow, and then come
-    workers that join later.
+    """The shared state of one simulated run.
+
+    Workers have the peer ids 0 .. num_workers - 1. Syncers follow, then workers that join later.
 
     Args:
         header: the run's settings as JSON.
         start_ns: the clock, of a run that is resumed.
         members: the saved membership of such a run, see `gossamer.membership.persistence`.
-        next_look: when the coordinator next looks for leases that have run out, in ns, and whether
-            the run has to go on until then; None: no lease can run out.
+        next_look: when the coordinator next checks for expired leases, in ns, and whether
+            the run has to continue until then; None: no lease can run out.
         history: its events so far.
     """
 
     def __init__(
         self,
-        settings: WorldSettings,
+        settings: SimulationSettings,
         engine: Engine,
         *,
         header: str,
@@ -131,47 +135,31 @@ class RunState:
         self.seed = settings.seed
         self.header = header
         self.next_look = next_look
-        # Abstract to the type checker alone: sockets and signals have no place in virtual time.
+        # Abstract to the type checker alone: sockets and signals do not exist in virtual time.
         self.loop = VirtualLoop(start_ns)  # type: ignore[abstract]
-        places = count_peers(self.method, self.num_workers, settings.faults)
-        self.plan = FaultPlan(settings.faults, places, self.seed, num_training=self.num_workers)
-        self.network = SimNetwork(
-            self.loop,
-            settings.network,
-            places,
-            self.plan,
-            self.seed,
-            beside=self.method.places_beside(self.num_workers),
-        )
+        num_peers = count_peers(self.method, self.num_workers, settings.faults)
+        self.plan = FaultPlan(settings.faults, num_peers, self.seed, num_training=self.num_workers)
+        self.network = self._new_network(num_peers)
         self.compute = ComputeModel(settings.timing, self.plan, self.num_workers, self.seed)
-        self.ledger, self.trace = Ledger(), Trace(places, header, self.loop.time_ns)
-        self.post = SimMessages(self.loop, self.network, places)
-        self.letters = SimLetters(self.network, places, self.post.is_alive)
-        self.endpoints = [
-            SimEndpoint(
-                self.post,
-                self.letters,
-                peer_id,
-                weigh=self._weigh,
-                note=self.trace.note,
-                thaw=self.thaw,
-            )
-            for peer_id in range(places)
-        ]
-        rows, self.replicas = engine.new_replicas(places)
+        self.ledger = Ledger()
+        self.trace = Trace(num_peers, header, self.loop.time_ns)
+        self.messages = SimMessages(self.loop, self.network, num_peers)
+        self.letters = SimLetters(self.network, num_peers, self.messages.is_alive)
+        self.endpoints = [self._new_endpoint(peer_id) for peer_id in range(num_peers)]
+        rows, self.replicas = engine.new_replicas(num_peers)
         planned = self.num_workers + self.method.num_syncers
         self.syncers = tuple(range(self.num_workers, planned))
-        self.newcomers = tuple(range(planned, places))
+        self.newcomers = tuple(range(planned, num_peers))
         self.workers = (*range(self.num_workers), *self.newcomers)
         for peer_id in self.newcomers:
-            self.post.kill(peer_id)  # nobody is there yet
+            self.messages.kill(peer_id)  # it has no process yet
         self.rows = rows if self.newcomers else rows[: self.num_workers]
-        self.stats = [Lifetime() for _ in range(places)]
+        self.stats = [Lifetime() for _ in range(num_peers)]
         every = settings.checkpoint_every or 0 if settings.faults.has_crashes else 0
-        self.disks = [Disk(every) for _ in range(places)]
+        self.disks = [Disk(every) for _ in range(num_peers)]
         self.history: list[dict[str, Any]] = list(history)
         self.lost: list[dict[str, Any]] = []
-        self.processes: set[int] = set()  # workers that have one
+        self.processes: set[int] = set()  # workers that have a process
         self.in_method: set[int] = set()  # workers that take part
         self.finished: set[int] = set()  # workers that have done the last round
         self.finishing: set[int] = set()  # those of them whose result has no verdict yet
@@ -185,6 +173,22 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
+
+    def _new_network(self, num_peers: int) -> SimNetwork:
+        colocated = self.method.places_beside(self.num_workers)
+        return SimNetwork(
+            self.loop, self.settings.network, num_peers, self.plan, self.seed, colocated=colocated
+        )
+
+    def _new_endpoint(self, peer_id: int) -> SimEndpoint:
+        return SimEndpoint(
+            self.messages,
+            self.letters,
+            peer_id,
+            weigh=self._weigh,
+            note=self.trace.note,
+            thaw=self.thaw,
+        )
 
     def _new_spec(self) -> RunSpec:
         given = self.settings
@@ -220,7 +224,7 @@ class RunState:
         return round(payload.numel() * self._scale) * width + 8 * len(message.note or ())
 
     async def thaw(self, peer_id: int) -> None:
-        """Wait until a process is not frozen: only then it goes on with what has come."""
+        """Wait until a process is not frozen; only then may it handle what has arrived."""
         now_ns = self.loop.time_ns()
         until_ns = self.plan.hangs[peer_id].covered_until(now_ns)
         if until_ns > now_ns:
@@ -228,7 +232,7 @@ class RunState:
 
     @property
     def moments(self) -> Moments:
-        """Return whose inner moments a joiner goes on with."""
+        """Return whose inner moments a joiner continues with."""
         if self.method.moments_are_shared:
             return "donor"
         return self.spec.settings.rejoin_moments
@@ -239,7 +243,7 @@ class RunState:
         put_back(self.replicas[worker], tensors_by_name(fresh, {}), progress_of(fresh))
 
     def entered(self, worker: int) -> None:
-        """A worker has a state, and its method runs from now on."""
+        """Note that a worker has a state, and runs its method from now on."""
         stats = self.stats[worker]
         if stats.alive_since_ns is None:
             stats.alive_since_ns = self.loop.time_ns()
@@ -249,7 +253,7 @@ class RunState:
     def connected(self) -> tuple[int, ...]:
         """Return the workers that take part as far as the membership knows, too; sorted.
 
-        One that was given up may not know it yet, and go on.
+        An evicted worker may not know that yet, and still run its method.
         """
         seats = self.membership.seats
         return tuple(w for w in sorted(self.in_method) if seats[w].phase == "running")
@@ -288,7 +292,7 @@ class RunState:
         self.listener.on_event(kind, fields)
 
     def report_loss(self, loss: dict[str, Any]) -> None:
-        """Report a worker that is gone, as lost unless it was told to leave or comes back."""
+        """Report a worker that is gone, as lost unless it was drained or rejoins."""
         if loss["cause"] not in ("out_of_sync", *LEFT_IN_ORDER):
             self.lost.append(loss)
         self.emit("lost", loss)

@@ -24,8 +24,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
 from gossamer.sim.network.links import Network
-from gossamer.sim.run_state import RunState, WorldSettings, count_peers
-from gossamer.sim.world import World
+from gossamer.sim.run_state import RunState, SimulationSettings, count_peers
+from gossamer.sim.world import Simulation
 from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass
 from gossamer.training.devices import current_device, find_device, to_host
@@ -112,7 +112,7 @@ def simulate(
     given = {k: v for k, v in (("workers", workers), ("rounds", rounds)) if v is not None}
     values = (training or Training()).model_dump(exclude_unset=True)
     training = training_of(method, Training(**{**values, **given}))
-    settings = WorldSettings(
+    settings = SimulationSettings(
         method=method,
         num_workers=training.workers,
         num_rounds=training.rounds,
@@ -137,7 +137,7 @@ def simulate(
     _check_engine(settings, engine)
     header = _header(settings, training, engine, numerics, batched=bool(batched))
     plan = _check_memory(settings, engine, free) if free is not None else None
-    simulation = World(
+    simulation = Simulation(
         settings,
         engine,
         header=header,
@@ -163,7 +163,7 @@ def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engi
     return partial(BatchedEngine, joint=batched if isinstance(batched, JointPass) else None)
 
 
-def _run(simulation: World, *, is_alone: bool) -> None:
+def _run(simulation: Simulation, *, is_alone: bool) -> None:
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.
     seed = derive_seed(simulation.state.seed, "method")
@@ -199,7 +199,7 @@ def prepare_engine(
     return engine
 
 
-def _check_engine(settings: WorldSettings, engine: Engine) -> None:
+def _check_engine(settings: SimulationSettings, engine: Engine) -> None:
     """Raise `ConfigError` if the method or the faults do not fit the task and its model."""
     method = settings.method
     method.validate_for(engine.layout, settings.num_workers)
@@ -222,7 +222,7 @@ def _check_slices(faults: Faults, engine: Engine) -> None:
 
 
 def _check_memory(
-    settings: WorldSettings, engine: Engine, free: dict[str, int | None]
+    settings: SimulationSettings, engine: Engine, free: dict[str, int | None]
 ) -> MemoryPlan:
     """Return the memory that all replicas take. Raises `ConfigError` where it is not there."""
     return plan_memory(
@@ -271,7 +271,7 @@ def _checked_seed(seed: int) -> int:
     return seed
 
 
-def _check(settings: WorldSettings, numerics: str, *, resumes: bool) -> None:
+def _check(settings: SimulationSettings, numerics: str, *, resumes: bool) -> None:
     """Refuse what cannot run, before anything is built."""
     if numerics not in ("real", "none"):
         raise ConfigError(f'numerics: "real" or "none" is needed; got {numerics!r}')
@@ -290,12 +290,17 @@ def _check(settings: WorldSettings, numerics: str, *, resumes: bool) -> None:
             raise ConfigError('run.numerics = "none" has nothing to save or to resume')
 
 
-def _num_peers(settings: WorldSettings) -> int:
+def _num_peers(settings: SimulationSettings) -> int:
     return count_peers(settings.method, settings.num_workers, settings.faults)
 
 
 def _header(
-    settings: WorldSettings, training: Training, engine: Engine, numerics: str, *, batched: bool
+    settings: SimulationSettings,
+    training: Training,
+    engine: Engine,
+    numerics: str,
+    *,
+    batched: bool,
 ) -> str:
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.checkpoint_every if settings.faults.has_crashes else None

@@ -39,11 +39,11 @@ class Snapshots:
         self._observed = observed
         self._restore = restore
         self._saved = saved
-        self._absent = set(saved.going_on) if saved is not None else set()
+        self._absent = set(saved.resuming) if saved is not None else set()
         self._open: dict[int, CheckpointWriter] = {}
 
     @property
-    def is_going_on(self) -> bool:
+    def is_resuming(self) -> bool:
         """Return whether a process of a resumed run has yet to reach its saved instant."""
         return bool(self._absent)
 
@@ -64,7 +64,7 @@ class Snapshots:
         """
         index, run = state.rounds_completed, self._run
         is_taken = bool(run.syncers and self._open)
-        if begins and not is_taken and not self.is_going_on and self._can_be_saved():
+        if begins and not is_taken and not self.is_resuming and self._can_be_saved():
             self._open[index] = CheckpointWriter.begin(run, index)
         return self.save(worker, state)
 

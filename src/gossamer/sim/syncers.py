@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from gossamer.comm.state import settle
 from gossamer.errors import RunFailed
 from gossamer.sim.boundaries import Boundaries
-from gossamer.sim.checkpoint import SavedPlace
+from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
 from gossamer.sim.context import new_context
 from gossamer.sim.faults.schedule import Crash
@@ -37,7 +37,7 @@ class Syncers:
             loop.create_task(self._run_processes(p), name=f"syncer-{p}") for p in self._run.syncers
         ]
 
-    def restore(self, peer_id: int, saved: SavedPlace) -> None:
+    def restore(self, peer_id: int, saved: SavedProcess) -> None:
         """Restore a syncer's state, or its absence, from a checkpoint."""
         run = self._run
         blank = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
@@ -58,16 +58,16 @@ class Syncers:
                 if absence.return_ns is None:
                     return
                 await sleep_until_ns(absence.return_ns)
-                self._boundaries.disturb()
+                self._boundaries.abandon_checkpoints()
                 del run.syncer_absences[peer_id]
-                run.post.revive(peer_id)
+                run.messages.revive(peer_id)
                 for box in run.letters.boxes:
                     box.count_anew(peer_id)
                     box.notify()
             crash = await self._run_process(peer_id)
-            self._boundaries.disturb()
+            self._boundaries.abandon_checkpoints()
             run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
-            run.post.kill(peer_id)
+            run.messages.kill(peer_id)
             run.letters.gone(peer_id)
             reason = {"cause": "crash", "reason": "the syncer crashed"}
             run.report_loss({"worker": peer_id, "time_s": run.loop.time(), **reason})

@@ -74,7 +74,7 @@ class SimWorker(Worker):
 
     # ----------------------------------------------------------------------------- coordinator
 
-    def take_peer_id(self, incarnation: int) -> None:
+    def connect_as_founder(self, incarnation: int) -> None:
         """Connect as an initial member of the run, without joining."""
         self.incarnation = incarnation
         self.apply(self._coordinator.view)
@@ -250,9 +250,9 @@ class SimWorker(Worker):
         else:
             await self._pass_boundary(ctx, state)
         if self._is_last(state):
-            self._boundaries.disturb()  # the others may pass this boundary meanwhile
+            self._boundaries.abandon_checkpoints()  # the others may pass this boundary meanwhile
             ended = await self._end_in_order(state)
-            await self._run.post.settled(self.peer_id)  # what is on its way ends with a process
+            await self._run.messages.settled(self.peer_id)  # what is on its way ends with a process
             raise ended
 
     async def _pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:

@@ -20,13 +20,13 @@ from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.ending import Ending
 from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.listener import Listener, StopFlag
-from gossamer.sim.run_state import Absence, RunState, WorldSettings
+from gossamer.sim.run_state import Absence, RunState, SimulationSettings
 from gossamer.sim.syncers import Syncers, until_crash
 from gossamer.sim.worker import SimWorker
 from gossamer.training.engine import Engine
 
 
-class World:
+class Simulation:
     """One simulated run.
 
     Attributes:
@@ -35,7 +35,7 @@ class World:
 
     def __init__(
         self,
-        settings: WorldSettings,
+        settings: SimulationSettings,
         engine: Engine,
         *,
         header: str,
@@ -117,7 +117,7 @@ class World:
                 task.cancel()
             for task in tasks:
                 await asyncio.wait([task])
-            self._boundaries.disturb()  # a checkpoint that has begun will not be complete
+            self._boundaries.abandon_checkpoints()  # they cannot be completed any more
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """End the run with the error that a worker's task has raised, such as the user's own."""
@@ -154,7 +154,7 @@ class World:
             comes_ns = to_ns(self.state.settings.faults.join_times[index])
             return await self._await_return(worker, Absence(comes_ns, "has yet to come"))
         process = SimWorker(self.state, self._boundaries, self._coordinator, worker, state)
-        process.take_peer_id(self.state.membership.seats[worker].incarnation)
+        process.connect_as_founder(self.state.membership.seats[worker].incarnation)
         return process
 
     async def _await_return(self, worker: int, absence: Absence) -> SimWorker | None:
@@ -164,9 +164,9 @@ class World:
             return None
         self._ending.end_if_all_done()
         await sleep_until_ns(absence.return_ns)
-        self._boundaries.disturb()
+        self._boundaries.abandon_checkpoints()
         del self.state.absences[worker]
-        self.state.post.revive(worker)
+        self.state.messages.revive(worker)
         optimizer = self.state.replicas[worker].optimizer
         if optimizer is not None:  # its moments ended with the process before
             optimizer.load_state_tensors({})
@@ -203,8 +203,8 @@ class World:
         worker = process.peer_id
         process.close()
         self.state.stats[worker].ends(self.state.loop.time_ns())
-        self._boundaries.disturb()
-        self.state.post.kill(worker)
+        self._boundaries.abandon_checkpoints()
+        self.state.messages.kill(worker)
         self.state.letters.gone(worker)
         self._left(process)
         return absence
@@ -218,9 +218,9 @@ class World:
             run.stats[peer_id] = own.stats
             run.trace.restore(peer_id, own.chain)
             if own.absence is not None:
-                run.post.kill(peer_id)
+                run.messages.kill(peer_id)
             elif peer_id in run.newcomers:
-                run.post.revive(peer_id)
+                run.messages.revive(peer_id)
             if peer_id in run.syncers:
                 self._syncers.restore(peer_id, own)
             else:
@@ -229,7 +229,7 @@ class World:
                     run.absences[peer_id] = own.absence
                 run.disks[peer_id].refill(own.disk, below("disk.", own.tensors))
         run.finished = set(saved.finished)
-        run.in_method = saved.going_on.difference(run.syncers)
+        run.in_method = saved.resuming.difference(run.syncers)
         run.lost = list(saved.lost)
         run.ledger.load(saved.ledger)
         run.num_joins = saved.num_joins

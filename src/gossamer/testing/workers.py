@@ -28,8 +28,8 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import NullListener, StopFlag
 from gossamer.sim.network.links import Network
-from gossamer.sim.run_state import WorldSettings
-from gossamer.sim.world import World
+from gossamer.sim.run_state import SimulationSettings
+from gossamer.sim.world import Simulation
 from gossamer.tasks.toy import Quadratic
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
@@ -117,7 +117,7 @@ def run_workers(
     method = _Scripted(inner_steps=1)
     method._work = work
     method._results = results
-    settings = WorldSettings(
+    settings = SimulationSettings(
         method=method,
         num_workers=num_workers,
         num_rounds=num_rounds,
@@ -134,9 +134,9 @@ def run_workers(
         total_steps=num_rounds,
         real=True,
     )
-    world = World(settings, engine, header="", listener=NullListener(), stop=StopFlag())
-    world.run()
-    run = world.state
+    simulation = Simulation(settings, engine, header="", listener=NullListener(), stop=StopFlag())
+    simulation.run()
+    run = simulation.state
     return Outcome(
         results=dict(sorted(results.items())),
         lost=run.lost,

@@ -183,7 +183,7 @@ class SimNetwork:
         num_workers: workers are 0 .. num_workers - 1.
         faults: outages and partitions.
         seed: of the failure draws, which are pure functions of it and of what a flow is.
-        beside: pairs on one host: what passes between them is on no link, and is not lost. A
+        colocated: pairs on one host: what passes between them is on no link, and is not lost. A
             path that `settings` give such a pair is taken instead.
 
     Raises `ConfigError` where `settings` do not fit `num_workers`.
@@ -197,7 +197,7 @@ class SimNetwork:
         faults: FaultPlan,
         seed: int,
         *,
-        beside: Iterable[tuple[int, int]] = (),
+        colocated: Iterable[tuple[int, int]] = (),
     ) -> None:
         settings.validate_for(num_workers)
         self.settings = settings
@@ -220,7 +220,7 @@ class SimNetwork:
         }
         given = [pair for link in settings.pairs for pair in link.directions()]
         self._colocated: dict[tuple[int, int], int] = {}  # the path of each such pair
-        for first, second in beside:
+        for first, second in colocated:
             for pair in ((first, second), (second, first)):
                 if pair not in given:
                     self._colocated[pair] = len(self._capacity)
