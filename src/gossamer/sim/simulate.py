@@ -109,9 +109,7 @@ def simulate(
     """
     check_kinds(method, task, (training, network, timing, faults, measure))
     _check_sizes(task, training or Training())
-    given = {k: v for k, v in (("workers", workers), ("rounds", rounds)) if v is not None}
-    values = (training or Training()).model_dump(exclude_unset=True)
-    training = training_of(method, Training(**{**values, **given}))
+    training = training_of(method, _overridden(training or Training(), workers, rounds))
     settings = SimulationSettings(
         method=method,
         num_workers=training.workers,
@@ -147,13 +145,13 @@ def simulate(
     )
     if plan is not None and plan.is_large:
         simulation.state.emit("memory", {"message": str(plan)})
-    simulation.state.emit(
-        "start", {"method": method.name, "workers": settings.num_workers, "seed": seed}
-    )
-    _run(simulation, is_alone=not isinstance(batched, JointPass))
-    result = _result(simulation.state)
-    simulation.state.emit("end", {"summary": result.summary})
-    return result
+    return _run(simulation, is_alone=not isinstance(batched, JointPass))
+
+
+def _overridden(training: Training, workers: int | None, rounds: int | None) -> Training:
+    """Return the training settings with the numbers of workers and rounds that are given."""
+    given = {k: v for k, v in (("workers", workers), ("rounds", rounds)) if v is not None}
+    return Training(**{**training.model_dump(exclude_unset=True), **given})
 
 
 def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engine]:
@@ -163,19 +161,25 @@ def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engi
     return partial(BatchedEngine, joint=batched if isinstance(batched, JointPass) else None)
 
 
-def _run(simulation: Simulation, *, is_alone: bool) -> None:
+def _run(simulation: Simulation, *, is_alone: bool) -> SimulationResult:
+    """Run a simulation between its "start" and "end" events, and return its result."""
+    run = simulation.state
+    run.emit("start", {"method": run.method.name, "workers": run.num_workers, "seed": run.seed})
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.
-    seed = derive_seed(simulation.state.seed, "method")
-    seeded = simulation.state.engine.generators.seeded(seed) if is_alone else nullcontext()
+    seed = derive_seed(run.seed, "method")
+    seeded = run.engine.generators.seeded(seed) if is_alone else nullcontext()
     try:
-        with light_collector(), seeded, current_device(simulation.state.engine.device):
+        with light_collector(), seeded, current_device(run.engine.device):
             simulation.run()
     except Interrupted:
         raise
     except GossamerError as error:
-        _explain(error, simulation.state)
+        _explain(error, run)
         raise
+    result = _result(run)
+    run.emit("end", {"summary": result.summary})
+    return result
 
 
 def prepare_engine(
