@@ -1,4 +1,4 @@
-"""Lets a worker process train by the user's own loop, model and optimizer."""
+"""The training engine of `gm.join`: the user's own loop, model and optimizer do the steps."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
 
 RATES_APART = 2.0
-"""Learning rates that differ by a larger factor are taken for those of different schedules."""
+"""Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
-MANY_LOOKS = 1000  # at `Run.over` without a step between them: no batches come any more
+MANY_LOOKS = 1000  # reads of `Run.over` without a step between them: the loader is empty
 
 APART = 0.01
-"""Difference between the processes of a site that rounding does not explain.
+"""The difference between the processes of a site that rounding cannot explain.
 
-As a share of the change by their first steps.
+It is relative to the change that their first steps have made.
 """
 
 
 class UserEngine:
     """The engine of a worker process whose training loop is the user's.
 
-    Two threads take turns. The network's thread asks for a number of inner steps (`train`) and
-    waits. The user's thread does them and calls `step` after each; after the last one `step` waits
-    until more are asked for. Only the user's thread uses the model: the other one asks it for
+    Two threads take turns. The network thread asks for a number of inner steps (`train`) and waits.
+    The user's thread does them and calls `step` after each; after the last one `step` waits until
+    more are asked for. Only the user's thread touches the model: the network thread asks it for
     values.
 
-    Each process of a site has an `UserEngine`, whose user's thread does the same. Only the first
-    process has a network's thread, and tells the others what that asks for.
+    Each process of a site has a `UserEngine`, whose user's thread does the same. Only the first
+    process has a network thread, and broadcasts its requests to the others.
     """
 
     def __init__(
@@ -84,7 +84,8 @@ class UserEngine:
             counters=self.values.integers,
             optimizer=self._moments,
         )
-        self._own_schedule = self.replica.schedule  # any other has been taken over
+        # Any other was copied from a donor or checkpoint.
+        self._own_schedule = self.replica.schedule
         self._first_schedule = {} if schedule is None else schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
@@ -97,14 +98,14 @@ class UserEngine:
         """Counts copies from and to the model as progress; set on a site's first process."""
         self._on_step: Callable[[], None] = lambda: None
         self._left = 0  # steps that the user has yet to do in this turn
-        self._is_stopped = False  # no more steps are wanted in it
+        self._is_stopped = False  # no more steps are wanted in this turn
         self._has_stepped = False
         self._loss_sum: Tensor | float = 0.0
         self._num_steps = self._num_samples = 0
         self._is_overwritten = False
         self._own_steps = 0  # `steps_completed` as the user's last step left it
         self._steps: StepCheck | None = None  # inside the run's `with`
-        self._num_looks = 0  # at `is_over` since the last step
+        self._num_over_reads = 0  # calls of `is_over` since the last step
 
     @classmethod
     def of(
@@ -117,9 +118,10 @@ class UserEngine:
         master_weights: MasterWeights | None,
         site: Site,
     ) -> UserEngine:
-        """Return the model as `gossamer.join` is given it. Raises `ConfigError` as that does."""
+        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
         optimizers, schedulers = _each(optimizer), _each(scheduler)
-        state, schedule = None, None
+        state = None
+        schedule = None
         if optimizers:
             state = UserOptimizer(*optimizers, model=unwrapped(model, site), site=site)
         if schedulers:
@@ -132,14 +134,14 @@ class UserEngine:
             model, state, predict, schedule=schedule, master_weights=master_weights, site=site
         )
 
-    # ------------------------------------------------------------------------ the network's thread
+    # --------------------------------------------------------------------------- the network thread
 
     def new_replicas(self, num_workers: int) -> tuple[Tensor, list[Replica]]:
-        """Return the one replica that there is.
+        """Return the flat parameters, and the process's only replica.
 
-        Where it has trained, the run begins again from its first round, and so do the step count,
-        the schedule and the optimizer. The weights stay: a copy of the first ones would take
-        as much memory again in every run, and training has only brought them forward.
+        If it has trained, the run begins again from its first round, and so do the step count, the
+        schedule and the optimizer. The weights stay: a copy of the first ones would take as much
+        memory again in every run, and training has only brought them forward.
         """
         replica = self.replica
         if replica.steps_completed:
@@ -182,7 +184,7 @@ class UserEngine:
         return self._scratch
 
     def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Tensor:
-        """Log-probabilities by the user's `predict`, fp32 [positions, classes]."""
+        """Return the log-probabilities from the user's `predict`, fp32 [positions, classes]."""
         if self._predict is None:
             raise ConfigError(
                 "this method compares predictions: give `predict=`, a function of the model that "
@@ -203,7 +205,7 @@ class UserEngine:
     # --------------------------------------------------------------------------- the user's thread
 
     def begin(self) -> None:
-        """Take the model as it is now: its user may have loaded weights since `gm.join`."""
+        """Read the model again: the user may have loaded weights since `gm.join`."""
         self.values.read()
         self.replica.model = self.values.about()
         self._steps = StepCheck()
@@ -215,8 +217,8 @@ class UserEngine:
 
     def is_over(self) -> bool:
         """Return whether the run is over; warn a loop that asks again and again without a step."""
-        self._num_looks += 1
-        if self.outcome is None and self._num_looks == MANY_LOOKS:
+        self._num_over_reads += 1
+        if self.outcome is None and self._num_over_reads == MANY_LOOKS:
             warnings.warn(
                 "this loop does no steps, and the other workers wait for it: its data loader gives "
                 "no batches. It may be a generator, which ends after one epoch, or have fewer "
@@ -254,20 +256,22 @@ class UserEngine:
         replica = self.replica
         if self.optimizer is None or replica.steps_completed == self._own_steps:
             return None
-        mine, theirs = self.optimizer.learning_rate, replica.learning_rate
-        if theirs <= 0 or max(mine, theirs) <= RATES_APART * min(mine, theirs):
+        own_rate, copied_rate = self.optimizer.learning_rate, replica.learning_rate
+        if copied_rate <= 0 or max(own_rate, copied_rate) <= RATES_APART * min(
+            own_rate, copied_rate
+        ):
             return None
         return (
-            f"this worker trains with a learning rate of {mine:g}, and the state that it has "
-            f"copied was trained with {theirs:g} up to step {replica.steps_completed}: its "
+            f"this worker trains with a learning rate of {own_rate:g}, and the state that it has "
+            f"copied was trained with {copied_rate:g} up to step {replica.steps_completed}: its "
             f"schedule has probably started again. Pass `scheduler=` on all workers, and it is "
             f"copied too"
         )
 
     def step(self, loss: Tensor | float, num_samples: int) -> bool:
         """Count an inner step, and return whether the run continues; wait between rounds."""
-        self._num_looks = 0
-        if self.outcome is not None:  # a loop that goes on leaves the run's result as it is
+        self._num_over_reads = 0
+        if self.outcome is not None:  # undo further steps, to keep the run's result
             self.values.give()
             return False
         if self._num_steps == 0:
@@ -303,35 +307,35 @@ class UserEngine:
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
-            told = self.site.broadcast(self._next)
-            if told["what"] == "over":
-                self.outcome = EndOfPart(told["summary"], raisable(told["error"]))
+            command = self.site.broadcast(self._next_command)
+            if command["what"] == "over":
+                self.outcome = EndOfPart(command["summary"], raisable(command["error"]))
                 if self.site.speaks:
                     self.outcome = self._turns.outcome
-                self.rounds_completed = told["rounds_completed"]
-                self._give(told)
+                self.rounds_completed = command["rounds_completed"]
+                self._load_state(command)
                 self.values.part_from_model()
                 return False
-            if told["what"] == "train":
-                self.rounds_completed = told["rounds_completed"]
+            if command["what"] == "train":
+                self.rounds_completed = command["rounds_completed"]
                 with self.copying():
-                    self._begin_turn(told)
+                    self._begin_turn(command)
                 return True
-            if told["what"] == "moments":
+            if command["what"] == "moments":
                 assert self.optimizer is not None
                 with self.copying():
                     moments = self.optimizer.state_tensors()
                 self._turns.answer(moments)
-            if told["what"] == "predict":
+            if command["what"] == "predict":
                 self._turns.answer(self._predictions())
-            if told["what"] == "state":
+            if command["what"] == "state":
                 with self.copying():
                     self.values.give()
                     state = self.values.state_dict()
                 self._turns.answer(state)
 
-    def _next(self) -> dict[str, Any]:
-        """Return what to do next; called on the site's first process only."""
+    def _next_command(self) -> dict[str, Any]:
+        """Return the next command for the site's processes; called on the first one only."""
         asked = self._turns.next(self.site.sign_every_s)
         if asked is None:
             return {"what": "wait"}
@@ -339,7 +343,7 @@ class UserEngine:
             return {"what": asked.what}
         replica = self.replica
         is_new = self._schedule is not None and replica.schedule is not self._own_schedule
-        told = {
+        command = {
             "rounds_completed": self.count_rounds(),
             "steps_completed": replica.steps_completed,
             "schedule": replica.schedule if is_new else None,
@@ -347,35 +351,35 @@ class UserEngine:
         }
         if isinstance(asked, EndOfPart):
             error = None if asked.error is None else described(asked.error)
-            return {**told, "what": "over", "summary": asked.summary, "error": error}
+            return {**command, "what": "over", "summary": asked.summary, "error": error}
         self._on_step = asked.on_step
-        return {**told, "what": "train", "num_steps": asked.num_steps}
+        return {**command, "what": "train", "num_steps": asked.num_steps}
 
-    def _give(self, told: dict[str, Any]) -> None:
-        """Copy the state that the network's thread has left to model, optimizer and schedule."""
+    def _load_state(self, command: dict[str, Any]) -> None:
+        """Copy the state that the network thread has left to model, optimizer and schedule."""
         self.values.give()
-        self.replica.steps_completed = told["steps_completed"]
-        if self._moments is not None and told["moments"] is not None:
+        self.replica.steps_completed = command["steps_completed"]
+        if self._moments is not None and command["moments"] is not None:
             assert self.optimizer is not None
             given = self._moments.taken()
-            self.optimizer.load_state_tensors(given, copy=False, forms=told["moments"])
-        if self._schedule is not None and told["schedule"] is not None:
-            self._schedule.load(told["schedule"])
+            self.optimizer.load_state_tensors(given, copy=False, forms=command["moments"])
+        if self._schedule is not None and command["schedule"] is not None:
+            self._schedule.load(command["schedule"])
             self._own_schedule = self.replica.schedule
 
-    def _begin_turn(self, told: dict[str, Any]) -> None:
-        self._give(told)
+    def _begin_turn(self, command: dict[str, Any]) -> None:
+        self._load_state(command)
         if not self._overwrites.is_over:
             self._overwrites.agreed(self.values.sample())
         if not self._has_stepped and self.site.size > 1:
             self._first = self.values.sample_of_copies()
-        self._left = self._num_steps = told["num_steps"]
+        self._left = self._num_steps = command["num_steps"]
         self._is_stopped = self._is_overwritten = False
         self._loss_sum = 0.0
         self._num_samples = 0
 
     def _end_turn(self) -> None:
-        """Return the changed state and the losses of the steps to the network's thread."""
+        """Return the changed state and the losses of the steps to the network thread."""
         if self._left > 0 and not self._is_overwritten:
             self._turns.answer(Stopped())
             return

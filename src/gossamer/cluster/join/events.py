@@ -1,4 +1,4 @@
-"""A user's function that hears of events, in a thread of its own."""
+"""Calls the user's event listener in a thread of its own."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _log = logging.getLogger(__name__)
 class ListenerThread:
     """Calls a function with each event, in order.
 
-    The run neither waits for it nor ends with it: an error is logged, once of each type. Warnings
-    are kept in `warnings` as well, for those who listen to nothing.
+    The run neither waits for the function nor fails with it: an error is logged, once for each
+    type. Warnings are kept in `warnings` as well, for programs without a listener.
     """
 
     def __init__(self, listener: Callable[[str, dict[str, Any]], None]) -> None:
@@ -26,22 +26,22 @@ class ListenerThread:
         self._logged: set[type[BaseException]] = set()  # membership tests only
 
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
-        """Have the function called. Raises `RuntimeError` after `close`."""
+        """Queue an event for the listener. Raises `RuntimeError` after `close`."""
         if kind == "warning":
             self.warnings.append(fields["message"])
-        self._thread.submit(self._listener, kind, fields).add_done_callback(self._look)
+        self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
 
-    def _look(self, called: Future[None]) -> None:
+    def _log_error(self, called: Future[None]) -> None:
         error = called.exception()
         if error is not None and type(error) not in self._logged:
             self._logged.add(type(error))
             _log.warning("`events=` has raised %r; the run goes on", error, exc_info=error)
 
     def pass_warnings_on(self) -> None:
-        """Warn the caller of the method that calls this one."""
+        """Issue the collected warnings, attributed to the caller of this method's caller."""
         while self.warnings:
             warnings.warn(self.warnings.popleft(), stacklevel=3)
 
     def close(self) -> None:
-        """Wait until the function has heard of everything."""
+        """Wait until the listener has been called with all events."""
         self._thread.shutdown(wait=True)

@@ -1,4 +1,4 @@
-"""Lets the network's thread and the user's training loop take turns."""
+"""Lets the network thread and the user's training loop take turns."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class EndOfPart:
 
     @classmethod
     def of(cls, done: Future[dict[str, Any]]) -> EndOfPart:
-        """Return the end for what the network's thread has returned or raised."""
+        """Return the outcome for what the network thread has returned or raised."""
         if done.cancelled():
             return cls()
         error = done.exception()
@@ -44,16 +44,16 @@ class EndOfPart:
     def raise_error(self) -> None:
         """Raise the error, if there is one, in the user's thread."""
         if isinstance(self.error, Interrupted):
-            told = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
-            _log.warning("interrupted: %s", told)
-            raise _Dismissed(told) from None
+            message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
+            _log.warning("interrupted: %s", message)
+            raise _Dismissed(message) from None
         if self.error is not None:
             raise self.error
 
 
 @dataclass(eq=False)
 class Asked:
-    """A request of the network's thread to the user's thread.
+    """A request of the network thread to the user's thread.
 
     Args:
         num_steps: steps to train.
@@ -67,9 +67,9 @@ class Asked:
 
 
 class Handoff:
-    """Passes requests from the network's thread to the user's thread, which owns the model.
+    """Passes requests from the network thread to the user's thread, which owns the model.
 
-    The network's thread waits for each answer. The user's thread waits for a request when it has no
+    The network thread waits for each answer. The user's thread waits for a request when it has no
     step to do. So only one of them uses the model at any time.
     """
 
@@ -79,7 +79,7 @@ class Handoff:
         self._is_taken = False
         self.outcome: EndOfPart | None = None
 
-    # ------------------------------------------------------------------------ the network's thread
+    # --------------------------------------------------------------------------- the network thread
 
     def ask(self, asked: Asked) -> Any:
         """Return the answer of the user's thread. Raises `Stopped` if the run has ended."""
@@ -92,7 +92,7 @@ class Handoff:
         return asked._answer.result()
 
     def end(self, outcome: EndOfPart) -> None:
-        """End the exchange: no request is answered any more."""
+        """End the handoff: the pending request and all later ones raise `Stopped`."""
         with self._changed:
             if self.outcome is None:
                 self.outcome = outcome

@@ -44,8 +44,10 @@ class UserJob:
     checkpoint_every: int
     own: UserEngine
 
-    result, starts_differ = "model", True
-    step_time_s, tape = 0.0, True
+    result = "model"
+    starts_differ = True
+    step_time_s = 0.0
+    tape = True
 
     @property
     def moments(self) -> Moments:

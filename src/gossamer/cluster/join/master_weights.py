@@ -40,27 +40,25 @@ class OverwriteCheck:
         return self._agreed is not None
 
     def before(self, weights: Tensor) -> None:
-        """Take the weights after the last step of a round."""
+        """Record the weights after the last step of a round."""
         self._before = weights
         self._agreed = None
         self._first = None
 
     def agreed(self, weights: Tensor) -> None:
-        """Take the weights that the next round begins with."""
+        """Record the weights that the next round begins with."""
         if self._before is not None:
             self._agreed = weights
 
     def stepped(self, weights: Tensor) -> bool:
-        """Take the weights after a step; return whether it has overwritten the average."""
+        """Record the weights after a step; return whether the step has overwritten the average."""
         assert self._before is not None and self._agreed is not None
         if self._first is None:
             if not torch.equal(weights, self._agreed):
                 self._first = weights
             return False
-        from_old, from_new = (
-            _distance(self._first, self._before),
-            _distance(self._first, self._agreed),
-        )
+        from_old = _distance(self._first, self._before)
+        from_new = _distance(self._first, self._agreed)
         one_step = FAR * _distance(weights, self._first)
         change = _distance(self._before, self._agreed)
         self._before = self._agreed = self._first = None

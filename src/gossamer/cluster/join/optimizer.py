@@ -27,17 +27,17 @@ class KeepsSchedule(Protocol):
     """A learning-rate scheduler of PyTorch, or a library's wrapper of one."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return its state."""
+        """Return the scheduler's state."""
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state."""
+        """Load a state that `state_dict` has returned."""
 
 
 class UserOptimizer:
     """Reads and loads the state of a user's optimizers as named tensors.
 
     Numbers, texts and lists of them are sent as JSON, in a tensor of their own. Each process of a
-    site has an `UserOptimizer`, and calls the same methods.
+    site has a `UserOptimizer`, and calls the same methods.
 
     Args:
         model: gives the names of the parameters. Optimizers number them by groups, which may differ
@@ -54,7 +54,7 @@ class UserOptimizer:
         self._model = model
         self._site = site
         self._numbers = [GroupNumbers(optimizer) for optimizer in optimizers]
-        self._stays = False  # the state cannot be sent
+        self._is_unsendable = False  # the state cannot be sent
 
     @property
     def learning_rate(self) -> float:
@@ -99,17 +99,17 @@ class UserOptimizer:
 
     def check(self) -> None:
         """Warn once if the state is more than tensors and plain values, and cannot be sent."""
-        if self._stays:
+        if self._is_unsendable:
             return
-        strange = [
+        unsendable = [
             f"{optimizer} keeps {name.rpartition('.')[2]!r} as {type(value).__name__}"
             for optimizer, name, value in self._values()
             if not _is_ordinary(value) and not is_plain(value)
         ]
-        self._stays = self._site.sum([len(strange)])[0] > 0
-        if strange:
+        self._is_unsendable = self._site.sum([len(unsendable)])[0] > 0
+        if unsendable:
             warnings.warn(
-                f"{strange[0]}, which is neither an ordinary tensor nor a plain value, and cannot "
+                f"{unsendable[0]}, which is neither an ordinary tensor nor a plain value, and cannot "
                 f"be saved or sent: a worker that joins or returns begins with a fresh optimizer",
                 stacklevel=5,  # the caller of `Run.step`
             )
@@ -117,9 +117,9 @@ class UserOptimizer:
     def state_tensors(self) -> dict[str, Tensor]:
         """Return this process's share of moments and counters, on the CPU.
 
-        Nothing is returned where `check` has warned.
+        The result is empty if `check` has warned.
         """
-        if self._stays:
+        if self._is_unsendable:
             return {}
         kept = {name: value for _, name, value in self._values()}
         return with_plain_values(
@@ -225,13 +225,13 @@ def _is_ordinary(value: object) -> bool:
 
 def _parts(name: str) -> tuple[int, str, str]:
     """Return the number of the optimizer, the name of the parameter, and the key."""
-    place, _, key = name.rpartition(".")
-    number, colon, parameter = place.partition(":")
-    return (int(number), parameter, key) if colon and number.isdecimal() else (0, place, key)
+    prefix, _, key = name.rpartition(".")
+    number, colon, parameter = prefix.partition(":")
+    return (int(number), parameter, key) if colon and number.isdecimal() else (0, prefix, key)
 
 
 class UserMoments:
-    """The state of a user's optimizers for the network's thread; see `KeepsMoments`.
+    """The state of a user's optimizers for the network thread; see `KeepsMoments`.
 
     Args:
         ask: returns `UserOptimizer.state_tensors`, which the user's thread calls.
@@ -242,7 +242,7 @@ class UserMoments:
         self._given: dict[str, Tensor] | None = None  # and not loaded yet
 
     def step(self, learning_rate: float) -> None:
-        """Not possible: the user's loop does the steps."""
+        """Raise `ConfigError`: the user's loop does the steps."""
         raise ConfigError("the steps of the optimizer belong to your own training loop")
 
     def state_tensors(self) -> dict[str, Tensor]:
@@ -275,14 +275,14 @@ class StepCheck:
         self._num_calls = 0
         self._were_several = False
         self._has_stepped = False
-        self._handle = register_optimizer_step_post_hook(self._hear)
+        self._handle = register_optimizer_step_post_hook(self._on_optimizer_step)
 
-    def _hear(self, *_: object) -> None:
+    def _on_optimizer_step(self, *_: object) -> None:
         if torch.compiler.is_compiling() or get_ident() == self._thread:
             self._has_stepped = True
 
     def called(self) -> bool:
-        """Take a call of `run.step`; return whether it is the first that shows the mistake."""
+        """Count a call of `run.step`; return whether it is the first that shows the mistake."""
         self._num_calls += 1
         if not self._has_stepped:
             return False
@@ -296,7 +296,7 @@ class StepCheck:
         return is_wrong
 
     def end(self) -> None:
-        """Stop listening."""
+        """Remove the hook on optimizer steps."""
         self._handle.remove()
 
 

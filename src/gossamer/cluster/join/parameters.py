@@ -22,7 +22,7 @@ SAMPLED = 256  # values of each parameter that the check for overwritten weights
 
 
 class Place(NamedTuple):
-    """A tensor of the model, and the place of this process's part of it in the flat vector."""
+    """A tensor of the model, and where this process's part of it lies in the flat vector."""
 
     own: Tensor
     part: slice  # of the tensor's elements
@@ -55,7 +55,7 @@ class UserParameters:
         for own, _, flat in self._parameters():
             is_whole = flat.numel() == own.numel() and not hasattr(own, "to_local")
             if is_whole and own.device.type == "cpu" and own.dtype is flat.dtype:
-                own.data = _apart(flat).view(own.shape)
+                own.data = _with_own_storage(flat).view(own.shape)
 
     def read(self) -> None:
         """Copy the model's values to the flat vectors, as before the first step."""
@@ -64,7 +64,7 @@ class UserParameters:
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
 
-    def _place(self, own: Tensor, slot: Slot) -> Place:
+    def _locate(self, own: Tensor, slot: Slot) -> Place:
         first = self._share.start
         start, stop = (min(max(edge, first), self._share.stop) for edge in (slot.offset, slot.end))
         part = slice(start - slot.offset, stop - slot.offset) if start < stop else slice(0, 0)
@@ -81,7 +81,7 @@ class UserParameters:
             for name in (slot.name, *slot.aliases):
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
-            yield self._place(own, slot)
+            yield self._locate(own, slot)
         for name, parameter in named.items():
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
@@ -103,7 +103,7 @@ class UserParameters:
                     f"floating-point copy of a trained parameter; the names are those of "
                     f"`model.named_parameters()`"
                 )
-            yield self._place(copy, slots[name])
+            yield self._locate(copy, slots[name])
 
     def sample(self) -> Tensor:
         """Return some values of this process's part of each parameter."""
@@ -131,7 +131,7 @@ class UserParameters:
         return named
 
     def about(self) -> dict[str, str]:
-        """Return what must be the same on all workers; see `Replica`.
+        """Return the description of the model that must be equal on all workers; see `Replica`.
 
         Frozen values are compared in bf16, so that workers may hold them in different precisions.
         """
@@ -160,11 +160,11 @@ class UserParameters:
         self._buffers.load(self.model, self.floats, self.integers)
 
     def part_from_model(self) -> None:
-        """Keep the present values, whatever becomes of the model's; `give` writes them to it."""
+        """Detach the flat vector from the model's memory, so that `give` can restore its values."""
         first = self.flat.data_ptr()
         owns = [local_part(own) for own, _, _ in self._parameters()]
-        here = [own for own in owns if own.device == self.flat.device]  # others share no memory
-        if any(first <= own.data_ptr() < first + self.flat.nbytes for own in here):
+        on_cpu = [own for own in owns if own.device == self.flat.device]  # others share no memory
+        if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
             self.flat = self.flat.clone()
 
     def take(self) -> None:
@@ -187,7 +187,7 @@ class UserParameters:
         self._buffers.store(self.model, self.floats, self.integers)
 
 
-def _apart(flat: Tensor) -> Tensor:
+def _with_own_storage(flat: Tensor) -> Tensor:
     """Return a tensor with the memory of `flat`, but a storage of its own.
 
     Libraries that save models take tensors with the same storage for tied, and save only one.
@@ -211,9 +211,9 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
             for slot in ParameterLayout.of(model).slots
         )
     )
-    mine = repr(layout.fingerprint())
-    theirs = site.broadcast(lambda: {"layout": mine})["layout"]
-    if site.sum([mine != theirs])[0]:
+    own_layout = repr(layout.fingerprint())
+    first_layout = site.broadcast(lambda: {"layout": own_layout})["layout"]
+    if site.sum([own_layout != first_layout])[0]:
         raise ConfigError(
             "the processes of this site have different parameters; each builds the whole model, "
             "which `fully_shard`, tensor parallelism or DistributedDataParallel may then spread "
@@ -265,7 +265,7 @@ def plain_parts(model: nn.Module) -> Iterator[None]:
 def _check_parameter(
     name: str, parameter: nn.Parameter | None, slot: Slot, first: nn.Parameter | None
 ) -> None:
-    """Raise `ConfigError` if a parameter does not fit its place in the flat vector any more.
+    """Raise `ConfigError` if a parameter does not fit its slot in the flat vector any more.
 
     Args:
         name: one of the slot's names.

@@ -80,7 +80,7 @@ class GroupSite:
     """The processes of a process group; its first one speaks for the site. See `Site`.
 
     They wait for each other in a second group, which uses gloo. There the process that waits for
-    the other sites sends signs of life at short intervals, and no watchdog ends a long wait. If a
+    the other sites sends a keepalive at short intervals, and no watchdog ends a long wait. If a
     process dies, its connections close, which ends the wait of the others.
 
     Parameters are sent through the group that trains them, one at a time.
@@ -91,7 +91,8 @@ class GroupSite:
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
         self._ranks = dist.get_process_group_ranks(group)
-        self.size, self.speaks = len(self._ranks), dist.get_rank() == self._ranks[0]
+        self.size = len(self._ranks)
+        self.speaks = dist.get_rank() == self._ranks[0]
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.
         self._is_everybody = self.size == dist.get_world_size()
@@ -131,7 +132,7 @@ class GroupSite:
         flat = whole.view(-1)
         if self.speaks and not is_same_memory(flat[part], values):
             flat[part].copy_(values)
-        self._share_out(flat)
+        self._broadcast_tensor(flat)
         if not is_direct:
             target.copy_(local_part(placed(whole, own)))
 
@@ -153,39 +154,39 @@ class GroupSite:
             )
         self._checked.add(mesh)
 
-    def _share_out(self, flat: Tensor) -> None:
-        """Give all processes the contiguous values of the one that speaks."""
+    def _broadcast_tensor(self, flat: Tensor) -> None:
+        """Broadcast a contiguous tensor from the process that speaks to the site's others."""
         if flat.numel():
             group = self._control if flat.device.type == "cpu" else self._group
-            with self._alive():
+            with self._peers_alive():
                 dist.broadcast(flat.view(torch.uint8), src=self._ranks[0], group=group)
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if not self.speaks:
             length = torch.empty(1, dtype=torch.int64, device="cpu")
-            self._share_out(length)
+            self._broadcast_tensor(length)
             text = torch.empty(int(length), dtype=torch.uint8, device="cpu")
-            self._share_out(text)
-            told = json.loads(bytes(text.tolist()))
-            if (error := raisable(told["error"])) is not None:
+            self._broadcast_tensor(text)
+            message = json.loads(bytes(text.tolist()))
+            if (error := raisable(message["error"])) is not None:
                 raise error
-            value: dict[str, Any] = told["value"]
+            value: dict[str, Any] = message["value"]
             return value
         try:
             value, failure = work(), None
         except GossamerError as error:
             value, failure = {}, error
-        told = {"value": value, "error": None if failure is None else described(failure)}
-        text = torch.frombuffer(bytearray(json.dumps(told).encode()), dtype=torch.uint8)
-        self._share_out(torch.tensor([len(text)], device="cpu"))
-        self._share_out(text)
+        message = {"value": value, "error": None if failure is None else described(failure)}
+        text = torch.frombuffer(bytearray(json.dumps(message).encode()), dtype=torch.uint8)
+        self._broadcast_tensor(torch.tensor([len(text)], device="cpu"))
+        self._broadcast_tensor(text)
         if failure is not None:
             raise failure
         return value
 
     def sum(self, values: Sequence[float]) -> list[float]:
         total = torch.tensor(values, dtype=torch.float64, device="cpu")
-        with self._alive():
+        with self._peers_alive():
             dist.all_reduce(total, group=self._control)
         return total.tolist()
 
@@ -195,7 +196,7 @@ class GroupSite:
             self._control = None
 
     @contextmanager
-    def _alive(self) -> Iterator[None]:
+    def _peers_alive(self) -> Iterator[None]:
         """Raise `RunFailed` if another process of the site has ended."""
         try:
             yield

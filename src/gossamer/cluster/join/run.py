@@ -176,24 +176,26 @@ def join(
             f"{method.name} has a syncer, which has to build the model itself: run it from a "
             f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
         )
-    placed = WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
-    if placed.coordinator is None:
+    environment = (
+        WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
+    )
+    if environment.coordinator is None:
         raise ConfigError(
             "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
         )
     if site is None and worker is None:
-        placed.check_alone(os.environ)
+        environment.check_alone(os.environ)
     if folder is not None:
         Home.of(folder)  # refuses a URL that nothing can write to
     options = _Options(
-        address=placed.coordinator,
+        address=environment.coordinator,
         method=method,
         seed=seed,
-        worker=placed.worker if worker is None else worker,
-        listen=listen or join_address(placed.host or "127.0.0.1", 0),
+        worker=environment.worker if worker is None else worker,
+        listen=listen or join_address(environment.host or "127.0.0.1", 0),
         advertise=advertise,
-        certificates=placed.certificates if certificates is None else Path(certificates),
-        folder=placed.folder if folder is None else folder,
+        certificates=environment.certificates if certificates is None else Path(certificates),
+        folder=environment.folder if folder is None else folder,
         rate=known_rate(rate),
         checkpoint_every=checkpoint_every,
         rejoin_moments=rejoin_moments,
@@ -204,7 +206,7 @@ def join(
     own = partial(UserEngine.of, site=together, predict=predict, master_weights=master_weights)
     run = Run(own, options, together)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
-    if together.size > 1:  # now, as one of them may ask for its place while the others do not
+    if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
 
@@ -232,11 +234,11 @@ class Run:
     """
 
     _own: UserEngine
-    _credentials: Credentials | None  # since the place was reserved
-    _status: Status  # of the run then
+    _credentials: Credentials | None  # set when the worker index is reserved
+    _status: Status  # of the run at that time
 
     def __init__(self, see: Callable[..., UserEngine], options: _Options, site: Site) -> None:
-        self._see = see
+        self._make_engine = see
         self._options = options
         self._site = site
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
@@ -246,8 +248,8 @@ class Run:
         self._main: asyncio.Task[Any] | None = None
         self._process: WorkerProcess | None = None
         self._reserved: Reserved | None = None
-        self._holder: socket.socket | None = None  # reserves the place while it is open
-        self._is_inside = self._has_left = self._has_told_of_end = False
+        self._holder: socket.socket | None = None  # reserves the index while it is open
+        self._is_inside = self._has_left = self._has_reported_end = False
 
     def use(
         self, model: nn.Module, *, optimizer: Optimizers = None, scheduler: Schedulers = None
@@ -257,7 +259,7 @@ class Run:
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
         self._check_new()
-        self._own = self._see(model, optimizer, scheduler)
+        self._own = self._make_engine(model, optimizer, scheduler)
 
     def _check_new(self) -> None:
         if self._is_inside or self._has_left:
@@ -315,7 +317,7 @@ class Run:
         stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
-        if self._has_told_of_end:
+        if self._has_reported_end:
             warnings.warn(
                 "the run is over, and this loop goes on for nothing: end it when `run.step` "
                 "returns False",
@@ -324,12 +326,12 @@ class Run:
         for warning in () if self.over else self._own.new_warnings():  # on all of a site
             if self._site.speaks:
                 self._options.events("warning", {"message": warning})
-        goes_on = self._own.step(float("nan") if loss is None else loss, num_samples)
+        continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._options.events.pass_warnings_on()
-        if goes_on:
+        if continues:
             return True
         self._raise_failure()
-        self._has_told_of_end = True
+        self._has_reported_end = True
         return False
 
     @contextlib.contextmanager
@@ -339,7 +341,7 @@ class Run:
         Args:
             reason: shown to the others.
             at_most: how long it may last, such as "30min" or seconds; up to a day in all without a
-                step. A worker that takes longer than this plus the run's deadline is given up.
+                step. A worker that takes longer than this plus the run's deadline is evicted.
 
         Raises `ConfigError` for another `at_most`, or outside the run's `with`.
         """
@@ -358,19 +360,19 @@ class Run:
         """This worker's index, 0 .. num_workers - 1.
 
         It can be read before `with`, to choose a part of the data. The coordinator then reserves
-        the place for an hour, or until this process ends. The others do not wait for this worker.
+        the index for an hour, or until this process ends. The others do not wait for this worker.
         """
-        return self._place().worker
+        return self._reservation().worker
 
     @property
     def num_workers(self) -> int:
         """Workers that the run was planned for; can be read before `with`, like `worker`."""
-        return self._place().num_workers
+        return self._reservation().num_workers
 
     @property
     def num_rounds(self) -> int:
         """Rounds of the whole run; can be read before `with`, like `worker`."""
-        return self._place().num_rounds
+        return self._reservation().num_rounds
 
     @property
     def num_steps(self) -> int:
@@ -400,9 +402,9 @@ class Run:
             raise ConfigError("run.summary: a worker has a summary when it has done the last round")
         return outcome.summary
 
-    # ------------------------------------------------------------------------------------- inside
+    # -------------------------------------------------------------------------------------- helpers
 
-    def _place(self) -> Reserved:
+    def _reservation(self) -> Reserved:
         if self._reserved is None:
             told = self._site.broadcast(
                 lambda: self._thread.submit(asyncio.run, self._reserve()).result().model_dump()
@@ -411,16 +413,16 @@ class Run:
         return self._reserved
 
     async def _reserve(self) -> Reserved:
-        """Reserve a place, until `_holder` is closed, and ask what run it is in."""
+        """Fetch the run's status, and reserve a worker index until `_holder` is closed."""
         options = self._options
         index, self._credentials = own_credentials(options.certificates, options.worker)
         client = Client(options.address, credentials=self._credentials)
         try:
             self._status = await client.status()
-            place, self._holder = await reserve_index(
+            reserved, self._holder = await reserve_index(
                 client, listen=options.listen, advertise=options.advertise, worker=index
             )
-            return place
+            return reserved
         finally:
             await client.close()
 
@@ -429,10 +431,10 @@ class Run:
         self._own.outcome.raise_error()
 
     def _leave(self, error: BaseException | None = None) -> None:
-        """Stop the network's thread, and wait until it has ended.
+        """Stop the network thread, and wait until it has ended.
 
         Args:
-            error: of the user's program, which the others are told.
+            error: of the user's program, which is reported to the others.
         """
         if self._result is not None and not self._result.done():
             self._begun.wait()
@@ -458,20 +460,20 @@ class Run:
             self._main.cancel(repr(error) if isinstance(error, Exception) else None)
 
     async def _take_part(self) -> dict[str, Any]:
-        """Run this worker, in the network's thread."""
+        """Run this worker, in the network thread."""
         self._loop = asyncio.get_running_loop()
         self._main = asyncio.current_task()
         self._begun.set()
         options = self._options
-        place = self._reserved = self._reserved or await self._reserve()
+        reserved = self._reserved = self._reserved or await self._reserve()
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
             work = UserJob(
                 method=options.method,
                 training=Training(
-                    workers=place.num_workers,
-                    rounds=place.num_rounds,
+                    workers=reserved.num_workers,
+                    rounds=reserved.num_rounds,
                     batch_sizes=options.batch_sizes,
                 ),
                 settings=RunSettings(
@@ -493,7 +495,7 @@ class Run:
                     options.rate,
                 ),
                 folder=options.folder,
-                worker=place.worker,
+                worker=reserved.worker,
                 events=options.events,
                 digests=False,
                 journal=True,

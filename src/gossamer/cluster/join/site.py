@@ -1,7 +1,10 @@
-"""A site: the processes that are one worker together, which are one or those of a process group.
+"""A site: the processes that together are one worker; a single one, or a process group.
 
 Inside a site PyTorch trains the model, in any way that the user has chosen. Only the first process
 of a site is connected to the other sites; it *speaks* for the site.
+
+`Site.share` is the range of the flat vector that a process exchanges. To let each rank exchange its
+own range, change `share` and give each rank a connection; nothing else assumes a whole vector.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class Site(Protocol):
     """Processes in the site."""
 
     sign_every_s: float | None
-    """How often the process that speaks has to send the others a sign of life; None: never."""
+    """How often the process that speaks has to send the others a keepalive; None: never."""
 
     def share(self, numel: int) -> slice:
         """Return the part of a flat vector that this process exchanges with other sites."""
@@ -62,7 +65,7 @@ class Site(Protocol):
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return on all processes what `work` returns on the one that speaks, as JSON.
 
-        Raises on all what it raises there.
+        An error that `work` raises there is raised on all processes.
         """
 
     def sum(self, values: Sequence[float]) -> list[float]:
@@ -75,7 +78,8 @@ class Site(Protocol):
 class LoneProcess:
     """A site of one process."""
 
-    speaks, size = True, 1
+    speaks = True
+    size = 1
     sign_every_s: float | None = None
 
     def share(self, numel: int) -> slice:
@@ -162,14 +166,16 @@ def described(error: BaseException) -> dict[str, Any]:
     return {"kinds": kinds, "text": str(error) or kinds[0], "about": json.loads(json.dumps(plain))}
 
 
-def raisable(told: dict[str, Any] | None) -> GossamerError | None:
+def raisable(description: dict[str, Any] | None) -> GossamerError | None:
     """Return the error in a result of `described`, with the nearest type in `gossamer.errors`."""
-    if told is None:
+    if description is None:
         return None
-    for name in told["kinds"]:
+    for name in description["kinds"]:
         kind = getattr(gossamer.errors, name, None)
         if isinstance(kind, type) and issubclass(kind, GossamerError):
-            error = kind.__new__(kind, told["text"])  # some types make their text of other things
-            vars(error).update(told["about"])
+            error = kind.__new__(
+                kind, description["text"]
+            )  # some types make their text of other things
+            vars(error).update(description["about"])
             return error
-    return RunFailed(f"the process that speaks for this site has ended: {told['text']}")
+    return RunFailed(f"the process that speaks for this site has ended: {description['text']}")
