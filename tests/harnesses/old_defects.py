@@ -71,7 +71,7 @@ def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
 
 def broken_links_are_not_seen() -> AbstractContextManager[Any]:
     """Two workers that cannot reach each other repeat an average without end."""
-    return mock.patch.object(state_machine, "to_leave_out", lambda *given: None)
+    return mock.patch.object(state_machine, "choose_eviction", lambda *given: None)
 
 
 DEFECTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {

@@ -58,7 +58,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.cluster.transport.pacing import Line
+from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.sender import Sending
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.errors import GossamerError
@@ -318,7 +318,7 @@ def run_worker(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
         events=tell,
     )
     if options.get("uploads_freely"):  # `rate` then limits only what it receives
-        Line.send = lambda line, num_bytes, now: now  # type: ignore[method-assign]
+        RateLimiter.send = lambda line, num_bytes, now: now  # type: ignore[method-assign]
     if options.get("saves_at_signal"):
         signal.signal(signal.SIGTERM, lambda *_: process.end_after_round())
     if "largest_file_bytes" in options:

@@ -32,7 +32,7 @@ _IN_VAIN_MAX = 2.5  # deadlines; the first timeout may date from when the peer w
 _SOON = 100  # rounds; if they are short, this many may pass until a worker is back
 
 
-class Misfit(NamedTuple):
+class Eviction(NamedTuple):
     """The worker to evict; `cause` and `reason` as in the `Loss` message."""
 
     worker: int
@@ -40,7 +40,9 @@ class Misfit(NamedTuple):
     reason: str
 
 
-def to_leave_out(records: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
+def choose_eviction(
+    records: Sequence[MemberRecord], now_s: float, plan: RunSpec
+) -> Eviction | None:
     """Return the worker to evict; None while the round can be completed."""
     return (
         _blamed(records)
@@ -76,7 +78,7 @@ def check_sound(view: View, worker: int) -> None:
     """
     own = [loss for loss in view.losses if loss.worker == worker][-2:]
     if [loss.cause for loss in own] == [FAULTY] * 2 and own[1].round - own[0].round <= _SOON:
-        raise WorkerFaulty(f"worker {worker} was given up twice: {own[1].reason}", (worker,))
+        raise WorkerFaulty(f"worker {worker} was evicted twice: {own[1].reason}", (worker,))
 
 
 def is_missed(records: Iterable[MemberRecord], worker: int) -> bool:
@@ -120,7 +122,7 @@ def _ends(links: Iterable[Link], worker: int) -> list[int]:
     return sorted(a + b - worker for a, b in links if worker in (a, b))
 
 
-def _cut_off(records: Sequence[MemberRecord], now_s: float, patience_s: float) -> Misfit | None:
+def _cut_off(records: Sequence[MemberRecord], now_s: float, patience_s: float) -> Eviction | None:
     """Return the worker with the most broken links, then the one with the highest index.
 
     Only links between workers that repeat an average of the same round count.
@@ -141,7 +143,7 @@ def _cut_off(records: Sequence[MemberRecord], now_s: float, patience_s: float) -
 
 def of_overdue(
     records: Sequence[MemberRecord], record: MemberRecord, reason: str, now_s: float, plan: RunSpec
-) -> Misfit:
+) -> Eviction:
     """Return the eviction of an overdue process: for a broken link, unless it hangs by itself.
 
     The other ends of such links get a new lease, as the same links may have held them up.
@@ -151,17 +153,17 @@ def of_overdue(
     }
     ends = [end for end in _ends(_broken_links(records), record.worker) if end in reporting]
     if not ends or record.trains or record.worker not in reporting or record.busy is not None:
-        return Misfit(record.worker, "hang", reason)
+        return Eviction(record.worker, "hang", reason)
     for end in ends:
         records[end].last_progress_s = now_s
     return _of_links(records, record.worker, ends)
 
 
-def _of_links(records: Sequence[MemberRecord], worst: int, ends: list[int]) -> Misfit:
+def _of_links(records: Sequence[MemberRecord], worst: int, ends: list[int]) -> Eviction:
     """Return the eviction of a worker whose links to `ends` are broken."""
     peers = " and ".join(f"worker {p} ({records[p].address})" for p in ends[:8])
     peers += " and others" if len(ends) > 8 else ""
-    return Misfit(
+    return Eviction(
         worst,
         "link",
         f"it ({records[worst].address}) and {peers} cannot reach each other: look at firewalls, "
@@ -169,7 +171,7 @@ def _of_links(records: Sequence[MemberRecord], worst: int, ends: list[int]) -> M
     )
 
 
-def _blamed(records: Sequence[MemberRecord]) -> Misfit | None:
+def _blamed(records: Sequence[MemberRecord]) -> Eviction | None:
     """Return the worker with the highest index among those that half of all blame, or more."""
     running = {record.worker: record.blame for record in records if record.phase == "running"}
     # A blame no longer counts when one of its workers has left: that one may have been the cause.
@@ -177,7 +179,7 @@ def _blamed(records: Sequence[MemberRecord]) -> Misfit | None:
     for worker in sorted(running, reverse=True) if blames else ():
         reasons = [b.reason for b in blames.values() if worker in b.workers]
         if 2 * len(reasons) >= len(running):
-            return Misfit(worker, FAULTY, reasons[0])
+            return Eviction(worker, FAULTY, reasons[0])
     return None
 
 
@@ -196,7 +198,9 @@ def _all_repeat(records: Sequence[MemberRecord]) -> bool:
     )
 
 
-def _awaited_in_vain(records: Sequence[MemberRecord], now_s: float, plan: RunSpec) -> Misfit | None:
+def _awaited_in_vain(
+    records: Sequence[MemberRecord], now_s: float, plan: RunSpec
+) -> Eviction | None:
     """Return the worker that the others have waited for longest, if one did for too long.
 
     A broken link looks the same until it is reported, so the transports get the time to find one.
@@ -220,12 +224,12 @@ def _awaited_in_vain(records: Sequence[MemberRecord], now_s: float, plan: RunSpe
         "the others have waited for its messages in vain, although it is in their round and can be "
         "reached: check that it runs the same code as they do"
     )
-    return Misfit(worst, FAULTY, reason)
+    return Eviction(worst, FAULTY, reason)
 
 
 def _last_in_deadlock(
     records: Sequence[MemberRecord], now_s: float, plan: RunSpec
-) -> Misfit | None:
+) -> Eviction | None:
     """Return the worker that is furthest behind, if all wait for each other."""
     present = [record for record in records if record.phase in ("running", "joining")]
     stuck = [record for record in present if record.phase == "running" and record.waiting_for_peer]
@@ -240,4 +244,4 @@ def _last_in_deadlock(
         return None
     last = min(stuck, key=lambda record: (record.round_started, -record.worker))
     reason = f"all have waited for each other for {deadline_s + more_s:g} s"
-    return _cut_off(records, now_s, 0.0) or Misfit(last.worker, "hang", reason)
+    return _cut_off(records, now_s, 0.0) or Eviction(last.worker, "hang", reason)

@@ -1,10 +1,11 @@
 """The coordinator's record of each process, and its choice of donors and checkpoints.
 
-Assigns places to the processes of a run.
+Records are indexed by peer id. The first ids are planned: the workers', and after them the
+syncers'. A method with syncers does not depend on the number of workers, so more can join at any
+time. Their ids follow the syncers', and their records are added when a process asks for one.
 
-The first places are planned: the workers', and after them the syncers'. A method with syncers does
-not depend on the number of workers, so more can join at any time. Their places follow the syncers',
-and are added when a process asks for one.
+A resumed run goes back by one round at most (`choose_round`): older checkpoints may be those of
+workers that were lost long before.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Suspicion:
 
 @dataclass
 class MemberRecord:
-    """The record of one place in the run. The fields in `DURABLE` are stored."""
+    """The coordinator's record of one peer id. The fields in `DURABLE` are stored."""
 
     worker: int
     role: Role
@@ -68,7 +69,7 @@ class MemberRecord:
 
     attached: bool = False  # its watch stream is open
     ever_attached: bool = False
-    settling: bool = False  # not heard from since the coordinator restarted
+    settling: bool = False  # has not reported since the coordinator restarted
     suspicion: Suspicion | None = None
     progress: int = -1
     last_progress_s: float = 0.0
@@ -79,16 +80,16 @@ class MemberRecord:
     busy: Busy | None = None  # between two steps
     busy_since_s: float = 0.0
     busy_until_s: float = -math.inf  # before that no progress is expected
-    busy_told: bool = False  # to the others
+    busy_told: bool = False  # the views show that it is busy
     repeats: bool = False  # an average has failed, or waited for a deadline
-    counted_s: float = -math.inf  # when `round_started` was last heard of
+    counted_s: float = -math.inf  # when `round_started` was last reported
     stride: int = 0  # rounds in the time from one report to the next
     unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since
     # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now; and
     # the time at which it began to.
     in_vain_s: dict[int, tuple[float, float, float]] = field(default_factory=dict)
     blame: Blame | None = None
-    mixing: Mixing | None = None  # as it has told at its end
+    mixing: Mixing | None = None  # as it reported when it finished
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
 
     @property
@@ -137,7 +138,7 @@ class MemberRecord:
 
     @classmethod
     def load(cls, saved: dict[str, Any], now_s: float) -> MemberRecord:
-        """Return the stored record; if its process lived, it has a full lease and must report."""
+        """Return a stored record; a live process gets a full lease, and must report again."""
         entry = saved["entry"]
         values = {
             **saved,
@@ -145,22 +146,22 @@ class MemberRecord:
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),
             "entry": None if entry is None else Entry(**entry),
         }
-        seat = cls(**values, last_progress_s=now_s, last_report_s=now_s)
-        seat.settling = seat.alive
-        return seat
+        record = cls(**values, last_progress_s=now_s, last_report_s=now_s)
+        record.settling = record.alive
+        return record
 
     def lease(self) -> dict[str, Any]:
-        """Return what the end of its lease depends on, as JSON."""
-        return {name: getattr(self, name) for name in _OF_A_LEASE}
+        """Return the fields on which the end of the lease depends, as JSON."""
+        return {name: getattr(self, name) for name in _LEASE_FIELDS}
 
     def resume(self, lease: Mapping[str, Any]) -> None:
-        """Go on with a lease that JSON was made of."""
-        for name in _OF_A_LEASE:
+        """Restore the fields that `lease` returned."""
+        for name in _LEASE_FIELDS:
             setattr(self, name, lease[name])
         self.unreached = {int(peer): since_s for peer, since_s in self.unreached.items()}
 
 
-_OF_A_LEASE = (
+_LEASE_FIELDS = (
     *("progress", "last_progress_s", "last_report_s", "waiting_for_peer", "starting", "repeats"),
     *("counted_s", "stride", "unreached"),
 )
@@ -171,72 +172,77 @@ DURABLE = (
 )
 
 
-def check_vacant(seat: MemberRecord, now_s: float, plan: RunSpec) -> None:
-    """Raise `EventRefused` if the process that has a place may be alive, and another one wants it.
+def check_vacant(record: MemberRecord, now_s: float, plan: RunSpec) -> None:
+    """Raise `EventRefused` if a new process wants a peer id whose holder may still be alive.
 
-    If it has no connection it is dialled at once, and the answer decides.
+    A holder without a connection is dialled at once, and the answer decides.
     """
-    patience_s = plan.deadline_s if seat.attached else plan.keepalive_s
-    is_known = seat.attached or seat.settling or not seat.ever_attached
-    if not is_known or now_s - seat.last_report_s > patience_s:
+    patience_s = plan.deadline_s if record.attached else plan.keepalive_s
+    is_known = record.attached or record.settling or not record.ever_attached
+    if not is_known or now_s - record.last_report_s > patience_s:
         return
-    if not seat.attached and (seat.suspicion is None or seat.suspicion.since_s is None):
-        seat.suspicion = Suspicion(now_s)
-    state = "takes part already" if seat.attached else "may still take part"
+    if not record.attached and (record.suspicion is None or record.suspicion.since_s is None):
+        record.suspicion = Suspicion(now_s)
+    state = "takes part already" if record.attached else "may still take part"
     raise EventRefused(
         "occupied",
-        f"{seat.role} {seat.worker} {state}, from {seat.address}; stop that process, or join with "
-        f"another index",
+        f"{record.role} {record.worker} {state}, from {record.address}; stop that process, or "
+        f"join with another index",
         permanent=False,
     )
 
 
-def overdue(seat: MemberRecord, now_s: float, plan: RunSpec, newest_started: int) -> str | None:
+def overdue(record: MemberRecord, now_s: float, plan: RunSpec, newest_started: int) -> str | None:
     """Return why a worker's lease has run out; None if it has not.
 
     Args:
         newest_started: the newest round that a worker, or a joiner's donor, has started. A joiner's
             lease begins with its first round, as the donor may be in a long one before.
     """
-    if not seat.alive:
+    if not record.alive:
         return None
-    due_s = seat.due_s(plan)
+    due_s = record.due_s(plan)
     # Long work may keep a process from reporting; its open connection shows that it lives.
-    is_excused = seat.attached and now_s <= due_s
-    if now_s > seat.last_report_s + plan.deadline_s and not is_excused:
+    is_excused = record.attached and now_s <= due_s
+    if now_s > record.last_report_s + plan.deadline_s and not is_excused:
         return f"nothing heard for {plan.deadline_s:g} s"
-    if seat.phase == "waiting":
+    if record.phase == "waiting":
         return None
-    if seat.phase == "joining" and seat.entry is not None and newest_started < seat.entry.round:
+    if (
+        record.phase == "joining"
+        and record.entry is not None
+        and newest_started < record.entry.round
+    ):
         return None
-    if seat.phase == "running" and seat.waiting_for_peer:
+    if record.phase == "running" and record.waiting_for_peer:
         # Its peers may train for longer than any deadline, unless they are in later rounds.
-        if seat.round_started >= newest_started:
+        if record.round_started >= newest_started:
             return None
         due_s += plan.deadline_s
-    return _why_overdue(seat, plan) if now_s > due_s else None
+    return _why_overdue(record, plan) if now_s > due_s else None
 
 
-def _why_overdue(seat: MemberRecord, plan: RunSpec) -> str:
+def _why_overdue(record: MemberRecord, plan: RunSpec) -> str:
     """Return what a worker has not done in time, and how to allow it more."""
-    if seat.busy is not None and seat.busy.at_most_s is None:
+    if record.busy is not None and record.busy.at_most_s is None:
         patience_s = max(plan.deadline_s, OWN_WORK_PATIENCE_S)
         return (
-            f"no progress for {patience_s:g} s in {seat.busy.reason}; check its disk and its device"
+            f"no progress for {patience_s:g} s in {record.busy.reason}; check its disk and its "
+            f"device"
         )
-    if seat.busy is not None:
+    if record.busy is not None:
         return (
-            f"busy with {seat.busy.reason} for longer than the {seat.busy.at_most_s:g} s that it "
-            f"had asked for, and the deadline of {plan.deadline_s:g} s after them"
+            f"busy with {record.busy.reason} for longer than the {record.busy.at_most_s:g} s that "
+            f"it had asked for, and the deadline of {plan.deadline_s:g} s after them"
         )
-    if seat.phase == "running" and seat.waiting_for_peer:
+    if record.phase == "running" and record.waiting_for_peer:
         return f"no progress for {2 * plan.deadline_s:g} s: it waits for workers in later rounds"
-    if seat.phase == "joining" and seat.entry is not None and seat.entry.donor is not None:
+    if record.phase == "joining" and record.entry is not None and record.entry.donor is not None:
         return (
-            f"no progress for {plan.deadline_s:g} s with the state of worker {seat.entry.donor}; "
+            f"no progress for {plan.deadline_s:g} s with the state of worker {record.entry.donor}; "
             f"check the link between the two"
         )
-    if seat.starting and plan.founding.first_step > plan.deadline_s:
+    if record.starting and plan.founding.first_step > plan.deadline_s:
         return (
             f"no first step within {plan.founding.first_step:g} s; cluster.first_step allows more"
         )
@@ -247,22 +253,22 @@ def _why_overdue(seat: MemberRecord, plan: RunSpec) -> str:
     )
 
 
-def next_expiry(seats: Iterable[MemberRecord], now_s: float, plan: RunSpec) -> float | None:
+def next_expiry(records: Iterable[MemberRecord], now_s: float, plan: RunSpec) -> float | None:
     """Return the next time at which a lease may run out; None if none can."""
     times: list[float] = []
-    for seat in seats:
-        if not seat.alive:
+    for record in records:
+        if not record.alive:
             continue
-        due_s = seat.due_s(plan)
-        times += [seat.last_report_s + plan.deadline_s, due_s, due_s + plan.deadline_s]
-        times += [since_s + plan.deadline_s for since_s in seat.unreached.values()]
-        if seat.suspicion is not None:
-            times.append(seat.suspicion.ping_at_s)
+        due_s = record.due_s(plan)
+        times += [record.last_report_s + plan.deadline_s, due_s, due_s + plan.deadline_s]
+        times += [since_s + plan.deadline_s for since_s in record.unreached.values()]
+        if record.suspicion is not None:
+            times.append(record.suspicion.ping_at_s)
     return min((time_s for time_s in times if time_s > now_s), default=None)
 
 
 def choose_donor(
-    seats: Iterable[MemberRecord],
+    records: Iterable[MemberRecord],
     joiner: MemberRecord,
     plan: RunSpec,
     newest_started: int,
@@ -278,17 +284,21 @@ def choose_donor(
     that is about to end only if no other stays.
 
     With syncers each worker counts rounds of its own, and a joiner continues the donor's: with the
-    next one, or a later one if a donor was told too late before.
+    next one, or a later one if an earlier donor was notified too late.
 
     Args:
         lead: rounds from the newest one that has started to the joiner's first.
-        leaving: workers that were told to end; they may not reach that round.
+        leaving: workers that are being drained; they may not reach that round.
     """
-    seats = list(seats)
-    load = dict.fromkeys((seat.worker for seat in seats), 0)
-    for seat in seats:
-        if seat.phase == "joining" and seat.entry is not None and seat.entry.donor is not None:
-            load[seat.entry.donor] += 1
+    records = list(records)
+    load = dict.fromkeys((record.worker for record in records), 0)
+    for record in records:
+        if (
+            record.phase == "joining"
+            and record.entry is not None
+            and record.entry.donor is not None
+        ):
+            load[record.entry.donor] += 1
 
     def first_round(donor: MemberRecord) -> int:
         if plan.num_syncers:
@@ -297,28 +307,28 @@ def choose_donor(
 
     ranked = sorted(
         (
-            seat.worker in leaving,
-            seat.worker == joiner.refused_donor or joiner.worker in seat.unreached,
-            seat.busy is not None,
-            load[seat.worker],
-            -seat.round_started,
-            seat.worker,
-            first_round(seat),
+            record.worker in leaving,
+            record.worker == joiner.refused_donor or joiner.worker in record.unreached,
+            record.busy is not None,
+            load[record.worker],
+            -record.round_started,
+            record.worker,
+            first_round(record),
         )
-        for seat in seats
-        if seat.phase == "running"
-        and seat.role == joiner.role
-        and seat.attached
-        and seat.suspicion is None
-        and (plan.num_syncers or seat.round_started >= newest_started - 1)
-        and first_round(seat) < plan.num_rounds
-        and load[seat.worker] < plan.founding.joiners_per_donor
+        for record in records
+        if record.phase == "running"
+        and record.role == joiner.role
+        and record.attached
+        and record.suspicion is None
+        and (plan.num_syncers or record.round_started >= newest_started - 1)
+        and first_round(record) < plan.num_rounds
+        and load[record.worker] < plan.founding.joiners_per_donor
     )
     return ranked[0][-2:] if ranked else None
 
 
 class Offer(NamedTuple):
-    """The checkpoints that a process can go on from; see `JoinRequest`."""
+    """The checkpoints that a process can resume from; see `JoinRequest`."""
 
     run_id: str | None = None
     generation: int = 0
@@ -330,7 +340,8 @@ class Offer(NamedTuple):
         """Return the offer of the newest generation among checkpoints.
 
         Args:
-            labels: of each by its number, with "run_id", "generation" and perhaps "left_out".
+            labels: of each checkpoint by number, with "run_id", "generation" and perhaps
+                "left_out".
         """
         if not labels:
             return cls()
@@ -343,43 +354,43 @@ class Offer(NamedTuple):
 def rounds_to_resume_from(
     workers: Iterable[MemberRecord], *, num_rounds: int, in_step: bool
 ) -> dict[int, int] | None:
-    """Return the round of each worker's checkpoint to go on from; None if there are none.
+    """Return the round of each worker's checkpoint to resume from; None if there are none.
 
     Args:
-        in_step: all go on from the same round of the newest generation, and a worker without that
-            checkpoint takes a donor's state. Otherwise, with syncers, each goes on from its own
+        in_step: all resume from the same round of the newest generation, and a worker without that
+            checkpoint takes a donor's state. Otherwise, with syncers, each resumes from its own
             newest one.
     """
-    seats = [seat for seat in workers if seat.checkpoint_rounds]
+    records = [record for record in workers if record.checkpoint_rounds]
     if not in_step:
-        return {seat.worker: max(seat.checkpoint_rounds) for seat in seats} or None
-    newest = max((seat.generation for seat in seats), default=0)
-    seats = [seat for seat in seats if seat.generation == newest]
+        return {record.worker: max(record.checkpoint_rounds) for record in records} or None
+    newest = max((record.generation for record in records), default=0)
+    records = [record for record in records if record.generation == newest]
     # A worker may complete an average and be lost before its vote arrives. The others then repeat
     # the average without it, and its checkpoint of that round is not of the run's history.
-    stale = {pair for seat in seats for pair in seat.left_out}
+    stale = {pair for record in records for pair in record.left_out}
     held = {
-        seat.worker: tuple(n for n in seat.checkpoint_rounds if (n, seat.worker) not in stale)
-        for seat in seats
+        record.worker: tuple(n for n in record.checkpoint_rounds if (n, record.worker) not in stale)
+        for record in records
     }
     chosen = choose_round(held.values(), num_rounds)
     return None if chosen is None else {w: chosen for w, own in held.items() if chosen in own}
 
 
 def check_none_left_behind(
-    seats: Sequence[MemberRecord],
+    records: Sequence[MemberRecord],
     workers: int,
     num_rounds: int,
     holder: Callable[[int], str],
     away: str,
 ) -> None:
-    """Raise `ConfigError` if the first `workers` seats lack the state that the run goes on from.
+    """Raise `ConfigError` if none of the first `workers` workers has the state to resume from.
 
     Args:
-        holder: names the place where a worker's state is.
-        away: tells how to do without that state.
+        holder: describes where a worker's state is stored, for the message.
+        away: says how to do without that state, for the message.
     """
-    rounds = rounds_to_resume_from(seats, num_rounds=num_rounds, in_step=True)
+    rounds = rounds_to_resume_from(records, num_rounds=num_rounds, in_step=True)
     if rounds and (first := min(rounds)) >= workers:
         raise ConfigError(
             f"the run has reached round {rounds[first]} {holder(first)}, which {workers} workers "
@@ -388,29 +399,32 @@ def check_none_left_behind(
         )
 
 
-def is_superseded(seats: Sequence[MemberRecord], seat: MemberRecord, num_rounds: int) -> bool:
+def is_superseded(records: Sequence[MemberRecord], record: MemberRecord, num_rounds: int) -> bool:
     """Return whether others have finished, after repeating the last average without a worker."""
-    return any(s.phase == "finished" and (num_rounds, seat.worker) in s.left_out for s in seats)
+    return any(s.phase == "finished" and (num_rounds, record.worker) in s.left_out for s in records)
 
 
-def check_result(seats: Sequence[MemberRecord], request: LeaveRequest, plan: RunSpec) -> None:
-    """Raise `EventRefused` if the others have finished without a worker that says it has finished.
+def check_result(records: Sequence[MemberRecord], request: LeaveRequest, plan: RunSpec) -> None:
+    """Raise `EventRefused` for the result of a worker that was evicted before it finished.
 
-    The refusal is temporary while they run, as they may yet repeat the last average, or be lost.
+    A worker that is frozen or cut off during the last vote may complete that average later, after
+    the others have repeated it without this worker. Once one of them has finished, such a result is
+    refused for good, and the worker moves it to `superseded/`. The refusal is temporary while they
+    run, as they may yet repeat the last average, or be lost.
     """
-    seat = next((s for s in seats if s.worker == request.worker and s.phase == "lost"), None)
-    if seat is None or seat.incarnation != request.incarnation or plan.num_syncers:
+    record = next((s for s in records if s.worker == request.worker and s.phase == "lost"), None)
+    if record is None or record.incarnation != request.incarnation or plan.num_syncers:
         return
-    given_up = f"worker {seat.worker} was given up before it finished"
-    if is_superseded(seats, seat, plan.num_rounds):
+    evicted = f"worker {record.worker} was evicted before it finished"
+    if is_superseded(records, record, plan.num_rounds):
         text = "the others have repeated the last average without it; their model is the result"
-        raise EventRefused(SUPERSEDED, f"{given_up}, and {text}", permanent=True)
-    if any(other.phase == "running" for other in seats):
-        raise EventRefused(UNDECIDED, f"{given_up}, and the others still run", permanent=False)
+        raise EventRefused(SUPERSEDED, f"{evicted}, and {text}", permanent=True)
+    if any(other.phase == "running" for other in records):
+        raise EventRefused(UNDECIDED, f"{evicted}, and the others still run", permanent=False)
 
 
 def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int | None:
-    """Return the round to go on from: the newest one, or at the earliest the one before it.
+    """Return the round to resume from: the newest one, or at the earliest the one before it.
 
     Workers without it take a donor's state. All go back by one round if more have that one, unless
     over half as many have the newest and a donor's state comes in time for the run's end. Older
@@ -429,48 +443,50 @@ LEFT_IN_ORDER = ("drained", "stopped")  # causes after which a worker does not c
 
 
 def new_records(plan: RunSpec, total: int = 0) -> list[MemberRecord]:
-    """Return the empty places that a run begins with, or more where `total` is larger."""
+    """Return the empty records that a run begins with, or `total` if that is more."""
     return [
         MemberRecord(index, plan.role_of(index)) for index in range(max(plan.num_planned, total))
     ]
 
 
-def workers_of(seats: Iterable[MemberRecord]) -> list[MemberRecord]:
-    """Return the workers' places, in order."""
-    return [seat for seat in seats if seat.role == "worker"]
+def workers_of(records: Iterable[MemberRecord]) -> list[MemberRecord]:
+    """Return the workers' records, in order."""
+    return [record for record in records if record.role == "worker"]
 
 
 def free_peer_id(
-    seats: Sequence[MemberRecord], role: Role, plan: RunSpec, *, held: Container[int] = ()
+    records: Sequence[MemberRecord], role: Role, plan: RunSpec, *, held: Container[int] = ()
 ) -> int | None:
-    """Return the first place for a process that names none; None where all are taken.
+    """Return the first free peer id, for a process that asks for none; None if all are taken.
 
     Args:
-        held: places reserved for others.
+        held: peer ids that are reserved for others.
     """
     can_grow = role == "worker" and plan.takes_newcomers
-    free = [s for s in seats if s.role == role and not s.alive and s.worker not in held]
-    if can_grow:  # a worker that has died may come back to its place
-        free = [seat for seat in free if not seat.incarnation or seat.cause in LEFT_IN_ORDER]
+    free = [s for s in records if s.role == role and not s.alive and s.worker not in held]
+    if can_grow:  # a worker that has died may come back under its peer id
+        free = [
+            record for record in free if not record.incarnation or record.cause in LEFT_IN_ORDER
+        ]
     if free:
-        return min(free, key=lambda seat: (seat.phase == "finished", seat.worker)).worker
-    more = range(len(seats), plan.num_peers if can_grow else len(seats))
+        return min(free, key=lambda record: (record.phase == "finished", record.worker)).worker
+    more = range(len(records), plan.num_peers if can_grow else len(records))
     return next((index for index in more if index not in held), None)
 
 
-def find_peer_id(seats: list[MemberRecord], request: JoinRequest, plan: RunSpec) -> MemberRecord:
-    """Return the place for a process, taken or not; a new one is added to `seats`.
+def find_peer_id(records: list[MemberRecord], request: JoinRequest, plan: RunSpec) -> MemberRecord:
+    """Return the record that a joining process asks for, taken or not; add it if it is new.
 
-    Raises `EventRefused` where there is none.
+    Raises `EventRefused` if the run has no such peer id, or no free one.
     """
     index, role = request.worker, request.role
     if index is None:
-        same = [s.worker for s in seats if s.alive and s.nonce == request.nonce]
-        index = same[0] if same else free_peer_id(seats, role, plan)
+        same = [s.worker for s in records if s.alive and s.nonce == request.nonce]
+        index = same[0] if same else free_peer_id(records, role, plan)
         if index is None:
-            mine = sum(seat.role == role for seat in seats)
+            count = sum(record.role == role for record in records)
             raise EventRefused(
-                "full", f"all {mine} places for a {role} are taken", permanent=not mine
+                "full", f"all {count} indices for a {role} are taken", permanent=not count
             )
     if index >= plan.num_peers or plan.role_of(index) != role:
         more = "its method takes no more while it runs"
@@ -482,5 +498,5 @@ def find_peer_id(seats: list[MemberRecord], request: JoinRequest, plan: RunSpec)
             f"0) and {plan.num_syncers} syncers after them; {more}",
             permanent=True,
         )
-    seats += [MemberRecord(new, plan.role_of(new)) for new in range(len(seats), index + 1)]
-    return seats[index]
+    records += [MemberRecord(new, plan.role_of(new)) for new in range(len(records), index + 1)]
+    return records[index]

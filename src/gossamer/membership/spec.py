@@ -11,7 +11,7 @@ from gossamer.membership.settings import FoundingSettings
 
 DEADLINE_S = 120.0  # of a cluster run, unless `network.deadline` says otherwise
 KEEPALIVE_S = 3.5  # unless `network.keepalive` says otherwise
-NEWCOMERS_MAX = 1000  # places beyond those that a run was planned with
+NEWCOMERS_MAX = 1000  # peer ids beyond those that a run was planned with
 
 Moments = Literal["donor", "reset", "keep"]
 """The inner optimizer's moments with which a joiner continues: the donor's, none, or its own."""
@@ -56,7 +56,7 @@ class RunSpec:
         if self.keepalive_s > max(self.deadline_s, KEEPALIVE_S):
             raise ConfigError(
                 f"network.keepalive: a link may be down for {self.keepalive_s:g} s, but a worker "
-                f"is given up after a deadline of {self.deadline_s:g} s; set network.deadline to "
+                f"is evicted after a deadline of {self.deadline_s:g} s; set network.deadline to "
                 f"more than the keepalive, or shorten the keepalive"
             )
 
@@ -89,18 +89,18 @@ class RunSpec:
     def link_check_s(self) -> float:
         """Return the time within which a worker reports a broken link to a peer that it waits for.
 
-        An attempt to connect takes three keepalives to fail, the transport adds half a one for
-        its looks at the connections, and the next report may be late.
+        An attempt to connect takes three keepalives to fail, the transport adds half of one for its
+        checks of the connections, and the next report may be late.
         """
         return 3.5 * self.keepalive_s + 2 * self.report_every_s
 
     @property
     def num_peers(self) -> int:
-        """Return the largest possible number of places."""
+        """Return the largest possible number of peer ids."""
         return self.num_planned + (NEWCOMERS_MAX if self.takes_newcomers else 0)
 
     def role_of(self, index: int) -> Role:
-        """Return the role of the process with this index."""
+        """Return the role of the process with this peer id."""
         return "syncer" if self.num_workers <= index < self.num_planned else "worker"
 
 
@@ -117,7 +117,7 @@ class EventRefused(Exception):
 
 
 class Ping(NamedTuple):
-    """Dial this worker, and report with `pinged`."""
+    """A request to dial a worker, and to pass the answer to `Membership.pinged`."""
 
     worker: int
     incarnation: int

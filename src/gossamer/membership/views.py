@@ -1,4 +1,4 @@
-"""Views of a run, for workers and for people."""
+"""Builds the views of a run for workers, and its status and notes for users."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ class Notes:
         self._after_s = min(SHOWN_AFTER_S, deadline_s / 2)
         self._note = ""
         self._since_s = 0.0
-        self._is_told = True
+        self._is_shown = True
 
     def due(self, note: str, now_s: float) -> str:
         """Return the note once, when it is time to show it; empty otherwise."""
         if note != self._note:
             self._note = note
             self._since_s = now_s
-            self._is_told = not note
-        if self._is_told or now_s - self._since_s < self._after_s:
+            self._is_shown = not note
+        if self._is_shown or now_s - self._since_s < self._after_s:
             return ""
-        self._is_told = True
+        self._is_shown = True
         return note
 
 
 def note_of(membership: Membership) -> str:
     """Return what the run waits for, and what to do about it; empty if it waits for nothing."""
-    plan, seats = membership.plan, membership.seats
-    settling = [seat.worker for seat in seats if seat.settling]
+    plan, records = membership.plan, membership.seats
+    settling = [record.worker for record in records if record.settling]
     if settling:
         return f"the coordinator has restarted and waits to hear from {_names(settling, plan)}"
     if overdue := list(membership.overdue):
@@ -52,16 +52,16 @@ def note_of(membership: Membership) -> str:
         )
     busy = [
         f"{s.role} {s.worker} is {s.busy.described()}"
-        for s in seats
+        for s in records
         if s.busy is not None and s.busy_told
     ]
     if busy:
         return "; ".join(busy[:8]) + ": it is waited for where it is needed"
     if membership.is_stopping:
         note = "all processes end at their next boundary, as somebody has stopped the run"
-        return note if any(seat.alive for seat in seats) else ""
+        return note if any(record.alive for record in records) else ""
     if membership.phase == "gathering":
-        ready = [s for s in seats if s.phase == "waiting" and s.attached]
+        ready = [s for s in records if s.phase == "waiting" and s.attached]
         workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round
         if membership.history and workers and not any(s.checkpoint_rounds for s in workers):
             return (
@@ -71,8 +71,8 @@ def note_of(membership: Membership) -> str:
                 f"with --begin-again; launch a launched run again)"
             )
         return _who_is_missing(membership, ready)
-    waiting = [s for s in seats if s.phase == "waiting" and s.attached]
-    running = [s for s in seats if s.phase == "running"]
+    waiting = [s for s in records if s.phase == "waiting" and s.attached]
+    running = [s for s in records if s.phase == "running"]
     starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
     if starting and any(s.waiting_for_peer for s in running):
         most_s = max(plan.founding.first_step, plan.deadline_s)
@@ -81,10 +81,10 @@ def note_of(membership: Membership) -> str:
     first = membership.log.next_change + membership.unheard_rounds  # of one that joins now
     if membership.phase == "running" and queue and first >= plan.num_rounds:
         return f"{_names(queue, plan)} came too late for the last rounds, and wait for the end"
-    for seat in waiting:
-        if membership.phase == "running" and (peers := cut_from(seats, seat)):
+    for record in waiting:
+        if membership.phase == "running" and (peers := cut_from(records, record)):
             return (
-                f"worker {seat.worker} waits until it and {_names(peers, plan)} can reach each "
+                f"worker {record.worker} waits until it and {_names(peers, plan)} can reach each "
                 f"other: look at firewalls, routes and --advertise"
             )
     if membership.phase == "running" and queue:
@@ -94,14 +94,14 @@ def note_of(membership: Membership) -> str:
 
 
 def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
-    """Return how many are here to begin, for whom they wait, and how to go on without those."""
+    """Return how many processes are ready, which are missing, and how to start without them."""
     plan = membership.plan
-    absent = [seat for seat in membership.awaited if seat not in ready]
-    names = _names([seat.worker for seat in absent], plan)
+    absent = [record for record in membership.awaited if record not in ready]
+    names = _names([record.worker for record in absent], plan)
     note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
     if not ready and membership.log.newest_started >= plan.num_rounds - 1:
         return f"{note}; if they have finished the last round, the run is over"
-    workers = [seat for seat in ready if seat.role == "worker"]
+    workers = [record for record in ready if record.role == "worker"]
     rounds = rounds_to_resume_from(
         workers, num_rounds=plan.num_rounds, in_step=not plan.num_syncers
     )
@@ -121,10 +121,10 @@ def _until(round_index: int) -> str:
     return f" (up to round {round_index})" if round_index >= 0 else ""
 
 
-def _names(places: list[int], plan: RunSpec) -> str:
+def _names(peer_ids: list[int], plan: RunSpec) -> str:
     groups = []
     for role, first in (("worker", 0), ("syncer", plan.num_workers)):
-        indices = [str(place - first) for place in places if plan.role_of(place) == role]
+        indices = [str(peer_id - first) for peer_id in peer_ids if plan.role_of(peer_id) == role]
         more = f" and {len(indices) - 8} more" if len(indices) > 8 else ""
         if indices:
             groups.append(f"{role}{'s' * (len(indices) > 1)} {', '.join(indices[:8])}{more}")
@@ -140,21 +140,25 @@ def view_of(membership: Membership) -> View:
         phase=membership.phase,
         note=note_of(membership),
         log=LogState.model_validate(log, strict=False),
-        peers=tuple(seat.peer() for seat in membership.seats if seat.incarnation),
-        entries=tuple(seat.entry for seat in membership.seats if seat.entry is not None),
+        peers=tuple(record.peer() for record in membership.seats if record.incarnation),
+        entries=tuple(record.entry for record in membership.seats if record.entry is not None),
         losses=tuple(membership.losses),
         leaving=tuple(sorted(membership.leaving)),
     )
 
 
 def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()) -> Status:
-    """Return the whole run, for people."""
+    """Return the status of the whole run."""
     newest = membership.log.newest_started
     members = membership.log.present(max(newest, 0))
     donors: dict[int, list[int]] = {}
-    for seat in membership.seats:
-        if seat.phase == "joining" and seat.entry is not None and seat.entry.donor is not None:
-            donors.setdefault(seat.entry.donor, []).append(seat.worker)
+    for record in membership.seats:
+        if (
+            record.phase == "joining"
+            and record.entry is not None
+            and record.entry.donor is not None
+        ):
+            donors.setdefault(record.entry.donor, []).append(record.worker)
     return Status(
         run_id=membership.run_id,
         phase=membership.phase,
@@ -168,58 +172,62 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
         keepalive_s=membership.plan.keepalive_s,
         workers=tuple(
             _worker_status(
-                seat,
-                tuple(donors.get(seat.worker, ())),
-                _waits_for(seat, membership.seats, members.workers),
+                record,
+                tuple(donors.get(record.worker, ())),
+                _waits_for(record, membership.seats, members.workers),
                 membership.plan.num_rounds,
                 now_s,
             )
-            for seat in membership.seats
-            if seat.incarnation
+            for record in membership.seats
+            if record.incarnation
         ),
         events=tuple(events),
-        failure=next((seat.failure for seat in membership.seats if seat.failure), ""),
+        failure=next((record.failure for record in membership.seats if record.failure), ""),
     )
 
 
 def _waits_for(
-    seat: MemberRecord, seats: Sequence[MemberRecord], members: Iterable[int]
+    record: MemberRecord, records: Sequence[MemberRecord], members: Iterable[int]
 ) -> tuple[int, ...]:
-    """Return the workers that one waits for: unreachable ones, or else those behind it."""
-    if seat.phase != "running" or not seat.waiting_for_peer:
+    """Return the workers that a worker waits for: unreachable ones, or else those behind it."""
+    if record.phase != "running" or not record.waiting_for_peer:
         return ()
-    others = [seats[worker] for worker in members if worker != seat.worker]
-    cut_off = [s.worker for s in others if s.worker in seat.unreached or seat.worker in s.unreached]
+    others = [records[worker] for worker in members if worker != record.worker]
+    cut_off = [
+        s.worker for s in others if s.worker in record.unreached or record.worker in s.unreached
+    ]
     behind = [
-        s.worker for s in others if s.round_started <= seat.round_started and not s.waiting_for_peer
+        s.worker
+        for s in others
+        if s.round_started <= record.round_started and not s.waiting_for_peer
     ]
     return tuple(cut_off or behind)
 
 
 def _worker_status(
-    seat: MemberRecord,
+    record: MemberRecord,
     joiners: tuple[int, ...],
     waits_for: tuple[int, ...],
     num_rounds: int,
     now_s: float,
 ) -> WorkerStatus:
-    joining = seat.phase == "joining" and seat.entry is not None
-    too_late = seat.entry is not None and seat.entry.start == "over"
-    did_all = seat.phase == "finished" and not too_late
+    joining = record.phase == "joining" and record.entry is not None
+    too_late = record.entry is not None and record.entry.start == "over"
+    did_all = record.phase == "finished" and not too_late
     return WorkerStatus(
-        worker=seat.worker,
-        role=seat.role,
-        address=seat.address,
-        alive=seat.alive,
-        phase=seat.phase,
-        incarnation=seat.incarnation,
-        round=seat.round_started,
-        rounds_completed=num_rounds if did_all else seat.rounds_completed,  # reports lag
-        progress_age_s=max(0.0, now_s - seat.last_progress_s),
-        **seat.figures,
-        donor=seat.entry.donor if joining and seat.entry is not None else None,
+        worker=record.worker,
+        role=record.role,
+        address=record.address,
+        alive=record.alive,
+        phase=record.phase,
+        incarnation=record.incarnation,
+        round=record.round_started,
+        rounds_completed=num_rounds if did_all else record.rounds_completed,  # reports lag
+        progress_age_s=max(0.0, now_s - record.last_progress_s),
+        **record.figures,
+        donor=record.entry.donor if joining and record.entry is not None else None,
         joiners=joiners,
-        why="" if seat.alive else seat.reason,
+        why="" if record.alive else record.reason,
         waits_for=waits_for,
-        unreached=tuple(sorted(seat.unreached)) if seat.alive else (),
+        unreached=tuple(sorted(record.unreached)) if record.alive else (),
     )

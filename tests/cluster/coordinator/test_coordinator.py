@@ -18,7 +18,7 @@ import pytest
 
 from gossamer.cluster.coordinator import client as control
 from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
-from gossamer.cluster.coordinator.server import REVISIONS_A_LIFE, Coordinator, serve
+from gossamer.cluster.coordinator.server import REVISIONS_PER_START, Coordinator, serve
 from gossamer.cluster.job import Job
 from gossamer.cluster.net import certs
 from gossamer.cluster.net.certs import Credentials
@@ -126,7 +126,7 @@ async def test_a_hung_worker_with_a_live_connection_is_out_after_the_deadline(
         await clock.advance(2.0)
         view = await fleet[0].sees(is_lost(2))
         assert (view.losses[-1].cause, view.losses[-1].worker) == ("hang", 2)
-        assert "given up: no progress for 8 s" in str(await fleet[2].is_told_to_go())
+        assert "evicted: no progress for 8 s" in str(await fleet[2].is_told_to_go())
         with pytest.raises(OutOfSync, match="no progress"):
             await fleet[2].report(0, 0)
 
@@ -191,11 +191,11 @@ async def test_a_new_coordinator_takes_over_the_newest_that_any_worker_knows(
         fleet[0].client._view = behind  # as if the newer ones had not come any more
         await fleet[1].stop_watching()
         async with running(tmp_path / "elsewhere", listen=address) as (second, _):
-            view = await fleet[0].sees(lambda view: view.revision >= 2 * REVISIONS_A_LIFE)
+            view = await fleet[0].sees(lambda view: view.revision >= 2 * REVISIONS_PER_START)
             assert view.run_id == run_id and view.log.member_log.planned(9).workers == (0, 1, 2)
             fleet[1].watch()
             for worker in fleet[:2]:
-                view = await worker.sees(lambda view: view.revision >= 3 * REVISIONS_A_LIFE)
+                view = await worker.sees(lambda view: view.revision >= 3 * REVISIONS_PER_START)
                 assert view.log.member_log.planned(9) == newest.log.member_log.planned(9)
             assert second.membership.seats[2].phase == "lost"
             assert await fleet[0].report(4, 4) and await fleet[1].report(4, 4)
@@ -615,7 +615,7 @@ async def test_an_index_belongs_to_one_process_at_a_time(tmp_path: Path) -> None
         second = Worker(address)
         with pytest.raises(JoinRefused, match="worker 1 takes part already"):
             await second.join(worker=1, patience_s=0.2)
-        with pytest.raises(JoinRefused, match="all 3 places for a worker are taken"):
+        with pytest.raises(JoinRefused, match="all 3 indices for a worker are taken"):
             await second.join(patience_s=0.0)
         joining = asyncio.create_task(second.join(worker=1))
         await fleet[1].die()

@@ -46,7 +46,7 @@ def test_a_place_is_kept_while_its_process_lives_and_for_an_hour(
     assert ask(3) == 1
     seats[0].phase = "running"
     places.end(0)
-    with pytest.raises(EventRefused, match=r"^all 2 places are taken; worker 1 .*:3, which"):
+    with pytest.raises(EventRefused, match=r"^all 2 indices are taken; worker 1 .*:3, which"):
         ask(4)
     clock.now_s = 3600.0
     assert ask(4) == 1

@@ -28,7 +28,7 @@ from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
-from gossamer.cluster.transport.pacing import Line
+from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
 from gossamer.membership.protocol import Report
 from gossamer.membership.state_machine import Membership
@@ -725,11 +725,11 @@ def test_the_rate_of_the_line_is_the_transports(
 ) -> None:
     rates: list[float | None] = []
 
-    def noted(rate: float | None) -> Line:
+    def noted(rate: float | None) -> RateLimiter:
         rates.append(rate)
-        return Line(rate)
+        return RateLimiter(rate)
 
-    monkeypatch.setattr("gossamer.cluster.transport.endpoint.Line", noted)
+    monkeypatch.setattr("gossamer.cluster.transport.endpoint.RateLimiter", noted)
     method, model = gm.LocalSGD(inner_steps=2), TinyMLP(num_hidden=8).build()
     with (
         coordinator(tmp_path, method, workers=1, rounds=1) as address,

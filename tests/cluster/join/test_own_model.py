@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from gossamer.cluster.join.engine import MANY_LOOKS, UserEngine
+from gossamer.cluster.join.engine import OVER_READS_MAX, UserEngine
 from gossamer.cluster.join.handoff import EndOfPart, Handoff
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
@@ -106,7 +106,7 @@ def test_a_loop_without_batches_is_told() -> None:
     """It would go on for ever, and the others wait for it."""
     own, batches = UserEngine(nn.Linear(1, 1)), iter([1, 2])
     with pytest.warns(UserWarning, match="may be a generator, which ends after one epoch"):
-        for _ in range(MANY_LOOKS):
+        for _ in range(OVER_READS_MAX):
             assert not own.is_over()
             assert sum(batches) in (0, 3)
 

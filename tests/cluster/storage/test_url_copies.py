@@ -187,7 +187,7 @@ def test_a_url_that_fails_is_said_and_ends_nothing(
     save(1)
     copy = copy_of(tmp_path / "here", f"file://{tmp_path}/file/below", told)
     copy_now(copy)
-    assert len(told) == 1 and "the run goes on" in told[0]
+    assert len(told) == 1 and "the run continues" in told[0]
     gone = copy_of(tmp_path / "here", "server://host/run", told)
     server.is_down = True
     gone.bring_back(is_needed=False)

@@ -14,14 +14,14 @@ import torch
 
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.pacing import Line, Watchdog
+from gossamer.cluster.transport.pacing import RateLimiter, Watchdog
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError
 from harnesses.transports import connected
 
 
 def test_an_unlimited_line_takes_no_time() -> None:
-    line = Line(None)
+    line = RateLimiter(None)
     assert line.send(10**12, now=3.0) == 3.0
     assert line.receive(10**12, now=3.0) == 3.0
 
@@ -31,7 +31,7 @@ def test_an_unlimited_line_takes_no_time() -> None:
 def test_the_rate_is_exact_however_late_a_sender_is_woken(rate: float, lateness_s: float) -> None:
     """Pieces of 10 ms, each asked for when the one before has left and a little later."""
     draw = random.Random(1)
-    line, now, num_bytes, begun = Line(rate), 5.0, rate / 100, 5.0
+    line, now, num_bytes, begun = RateLimiter(rate), 5.0, rate / 100, 5.0
     for _ in range(1000):
         if (free_at := line.send(round(num_bytes), now)) > now:
             now = free_at + draw.uniform(0, lateness_s)
@@ -40,14 +40,14 @@ def test_the_rate_is_exact_however_late_a_sender_is_woken(rate: float, lateness_
 
 
 def test_rest_gives_no_credit() -> None:
-    line = Line(100.0)
+    line = RateLimiter(100.0)
     assert line.send(100, now=0.0) == 1.0
     assert line.send(100, now=50.0) == 51.0  # not earlier than if it had never rested
     assert line.send(100, now=50.0) == 52.0  # behind the one before
 
 
 def test_two_senders_share_a_line() -> None:
-    line, times = Line(1000.0), {"a": 0.0, "b": 0.0}
+    line, times = RateLimiter(1000.0), {"a": 0.0, "b": 0.0}
     for _ in range(500):
         for name, now in times.items():
             times[name] = line.send(10, now=now)
@@ -56,7 +56,7 @@ def test_two_senders_share_a_line() -> None:
 
 
 def test_receiving_at_the_senders_pace_adds_nothing() -> None:
-    sends, receives, now = Line(1000.0), Line(1000.0), 7.0
+    sends, receives, now = RateLimiter(1000.0), RateLimiter(1000.0), 7.0
     for _ in range(100):
         now = sends.send(10, now)
         assert receives.receive(10, now) == pytest.approx(now, abs=0.011)
@@ -64,7 +64,7 @@ def test_receiving_at_the_senders_pace_adds_nothing() -> None:
 
 
 def test_a_receiver_is_slower_than_two_senders() -> None:
-    receives, now = Line(1000.0), 0.0
+    receives, now = RateLimiter(1000.0), 0.0
     done = 0.0
     for _ in range(100):
         now += 0.01
@@ -74,14 +74,14 @@ def test_a_receiver_is_slower_than_two_senders() -> None:
 
 
 def test_reading_late_now_and_then_does_not_slow_a_receiver() -> None:
-    receives, draw, done = Line(1000.0), random.Random(2), 0.0
+    receives, draw, done = RateLimiter(1000.0), random.Random(2), 0.0
     for piece in range(1, 1001):
         done = receives.receive(10, piece * 0.01 + draw.uniform(0, 0.04))
     assert done == pytest.approx(10.0, abs=0.06)
 
 
 def test_control_messages_pass_at_once_and_are_paid_for() -> None:
-    line = Line(1000.0)
+    line = RateLimiter(1000.0)
     line.charge(500, now=0.0)
     assert line.send(500, now=0.0) == pytest.approx(1.0)
 

@@ -291,7 +291,7 @@ class Client:
     async def reassign(self, joiner: int, attempt: int, reason: str) -> View:
         """Ask for another donor, as either the joiner or its donor; return the newest view.
 
-        Raises `RunFailed` if the coordinator cannot be reached; the joiner has then given up too.
+        Raises `RunFailed` if the coordinator cannot be reached; the joiner has then stopped too.
         """
         request = ReassignRequest(**self._identity(), joiner=joiner, attempt=attempt, reason=reason)
         return await self._call_with_retries("Reassign", request, View, idle=True)

@@ -85,10 +85,10 @@ class Reservations:
                 self.end(worker)
 
     def _why_none(self, wanted: int | None) -> str:
-        taken = [] if wanted is not None else [f"all {self._plan.num_workers} places are taken"]
+        taken = [] if wanted is not None else [f"all {self._plan.num_workers} indices are taken"]
         kept = [
             f"worker {worker} is kept for the process at {held.address}, which has asked for its "
-            f"place (`run.worker`) and not entered its `with` yet, for up to "
+            f"index (`run.worker`) and not entered its `with` yet, for up to "
             f"{max(0.0, held.until_s - self._now()):.0f} s more"
             for worker, held in sorted(self._held.items())
             if wanted in (None, worker)

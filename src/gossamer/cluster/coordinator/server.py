@@ -72,7 +72,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, note_of, status_of, view_of
 
 KEPT_EVENTS = 10  # in the status
-REVISIONS_A_LIFE = 1 << 20  # more than a coordinator gives between two starts
+REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _log = logging.getLogger(__name__)
 
@@ -165,9 +165,9 @@ class Coordinator:
             newest: the newest revision that may have been used.
             known: the newest whose decisions are known here.
         """
-        range_index = newest // REVISIONS_A_LIFE + 1
+        range_index = newest // REVISIONS_PER_START + 1
         self._known = known
-        self.membership.revision = range_index * REVISIONS_A_LIFE
+        self.membership.revision = range_index * REVISIONS_PER_START
         self._own_ranges.add(range_index)
 
     def _is_free_for(self, run_id: str | None) -> bool:
@@ -179,7 +179,7 @@ class Coordinator:
         """Return whether a worker with a view of this revision knows more than this coordinator.
 
         This only counts until something is decided here: if the run has not begun, or while workers
-        of the stored run have yet to be heard from.
+        of the stored run have yet to report.
         """
         membership = self.membership
         if run_id != membership.run_id:
@@ -187,7 +187,7 @@ class Coordinator:
         if trains and membership.is_untouched:  # others have come with its checkpoints first
             return True
         is_own = (
-            revision // REVISIONS_A_LIFE in self._own_ranges and revision <= membership.revision
+            revision // REVISIONS_PER_START in self._own_ranges and revision <= membership.revision
         )
         return revision > self._known and not is_own and any(s.settling for s in membership.seats)
 

@@ -35,7 +35,7 @@ Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
 RATES_APART = 2.0
 """Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
-MANY_LOOKS = 1000  # reads of `Run.over` without a step between them: the loader is empty
+OVER_READS_MAX = 1000  # reads of `Run.over` without a step between them: the loader is empty
 
 APART = 0.01
 """The difference between the processes of a site that rounding cannot explain.
@@ -218,7 +218,7 @@ class UserEngine:
     def is_over(self) -> bool:
         """Return whether the run is over; warn a loop that asks again and again without a step."""
         self._num_over_reads += 1
-        if self.outcome is None and self._num_over_reads == MANY_LOOKS:
+        if self.outcome is None and self._num_over_reads == OVER_READS_MAX:
             warnings.warn(
                 "this loop does no steps, and the other workers wait for it: its data loader gives "
                 "no batches. It may be a generator, which ends after one epoch, or have fewer "

@@ -35,7 +35,7 @@ class ListenerThread:
         error = called.exception()
         if error is not None and type(error) not in self._logged:
             self._logged.add(type(error))
-            _log.warning("`events=` has raised %r; the run goes on", error, exc_info=error)
+            _log.warning("`events=` has raised %r; the run continues", error, exc_info=error)
 
     def pass_warnings_on(self) -> None:
         """Issue the collected warnings, attributed to the caller of this method's caller."""

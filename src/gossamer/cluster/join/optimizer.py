@@ -109,8 +109,9 @@ class UserOptimizer:
         self._is_unsendable = self._site.sum([len(unsendable)])[0] > 0
         if unsendable:
             warnings.warn(
-                f"{unsendable[0]}, which is neither an ordinary tensor nor a plain value, and cannot "
-                f"be saved or sent: a worker that joins or returns begins with a fresh optimizer",
+                f"{unsendable[0]}, which is neither an ordinary tensor nor a plain value, and "
+                f"cannot be saved or sent: a worker that joins or returns begins with a fresh "
+                f"optimizer",
                 stacklevel=5,  # the caller of `Run.step`
             )
 

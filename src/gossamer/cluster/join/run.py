@@ -349,10 +349,10 @@ class Run:
         if not self._is_inside:
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         process = self._process
-        told = (
+        busy = (
             process.progress.busy(reason[:256], at_most_s) if process else contextlib.nullcontext()
         )
-        with told:
+        with busy:
             yield
 
     @property
@@ -406,10 +406,10 @@ class Run:
 
     def _reservation(self) -> Reserved:
         if self._reserved is None:
-            told = self._site.broadcast(
+            fields = self._site.broadcast(
                 lambda: self._thread.submit(asyncio.run, self._reserve()).result().model_dump()
             )
-            self._reserved = Reserved(**told)
+            self._reserved = Reserved(**fields)
         return self._reserved
 
     async def _reserve(self) -> Reserved:
@@ -500,7 +500,7 @@ class Run:
                 digests=False,
                 journal=True,
             )
-            self._signals.tell(self._process)
+            self._signals.forward_to(self._process)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
             self._own.copying = partial(progress.working, "copying its model", is_awaited=True)

@@ -34,7 +34,7 @@ class SavingSignals:
         for number in self._taken:
             signal.signal(number, self._handle)
 
-    def tell(self, process: WorkerProcess) -> None:
+    def forward_to(self, process: WorkerProcess) -> None:
         """Forward signals to a worker process that runs in the current event loop."""
         self._worker = asyncio.get_running_loop(), process.end_after_round
         process.handles_signals = bool(self._taken)

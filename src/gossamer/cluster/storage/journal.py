@@ -58,7 +58,7 @@ class Journal:
         if kind in KEPT:
             self._write(kind, {"time_s": self._totals.time_s(time.monotonic()), **fields})
         if kind == "joined":  # skip the rounds that the others did without this worker
-            self._totals.rounds_told = max(self._totals.rounds_told, fields["round"])
+            self._totals.rounds_reported = max(self._totals.rounds_reported, fields["round"])
         if kind == "boundary":
             now_s = time.monotonic()
             self._totals.boundary(0, fields, now_s)

@@ -129,7 +129,7 @@ class UrlCopy:
         error = copied.exception()
         if error is not None:
             self._warn(
-                f"cannot copy to {self.url} ({self._store.describe(error)}); the run goes on, "
+                f"cannot copy to {self.url} ({self._store.describe(error)}); the run continues, "
                 f"and {self._folder} has everything"
             )
 

@@ -111,7 +111,7 @@ class TemporaryTensors:
         while memory:
             count = os.preadv(self._handle, [memory], offset)
             if count == 0:
-                raise OSError("what was put aside on disk is not there any more")
+                raise OSError("a temporary file of tensors has been truncated")
             memory, offset = memory[count:], offset + count
         return tensor
 

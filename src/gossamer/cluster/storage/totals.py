@@ -72,7 +72,7 @@ class RoundTotals:
         self._losses: dict[int, dict[int, float]] = {}  # by round, worker
         self._began_s: float | None = None
         self._latest_s = 0.0
-        self.rounds_told = 0 if earlier is None else int(earlier["round"])
+        self.rounds_reported = 0 if earlier is None else int(earlier["round"])
         self._earlier = Totals() if earlier is None else Totals.of(earlier["totals"])
         self._earlier_s = 0.0 if earlier is None else float(earlier["time_s"])
 
@@ -91,7 +91,7 @@ class RoundTotals:
         completed = int(fields["round"])
         self._passed[worker] = completed
         loss = fields.get("loss")
-        if loss is not None and completed > self.rounds_told:
+        if loss is not None and completed > self.rounds_reported:
             self._losses.setdefault(completed, {})[worker] = float(loss)
 
     def told(self, peer_id: int, fields: Mapping[str, Any]) -> None:
@@ -103,11 +103,11 @@ class RoundTotals:
         if not taking_part:
             return []
         done = min(self._passed.get(worker, -1) for worker in taking_part)
-        return [self._round(index, now_s) for index in range(self.rounds_told + 1, done + 1)]
+        return [self._round(index, now_s) for index in range(self.rounds_reported + 1, done + 1)]
 
     def _round(self, index: int, now_s: float) -> dict[str, Any]:
         losses = self._losses.pop(index, {})
-        self.rounds_told = index
+        self.rounds_reported = index
         totals = self.totals
         return {
             "round": index,
@@ -123,7 +123,7 @@ class RoundTotals:
     def standing(self, now_s: float) -> dict[str, Any]:
         """Return the fields of a stop's event: the work so far, of incomplete rounds too."""
         totals = asdict(self.totals)
-        return {"round": self.rounds_told, "time_s": self.time_s(now_s), "totals": totals}
+        return {"round": self.rounds_reported, "time_s": self.time_s(now_s), "totals": totals}
 
     def time_s(self, now_s: float) -> float:
         """Return the seconds since the first worker began, earlier sessions included."""

@@ -31,7 +31,7 @@ from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.inbox import Inbox
 from gossamer.cluster.transport.letters import LetterInbox, LetterOutbox
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.pacing import Line
+from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
@@ -100,8 +100,8 @@ class GrpcTransport(Transport, Mail):
         self.mailbox = LetterInbox(worker, self._limits)
         self.letters = LetterOutbox(self._start_letter)
         self._delay_s = delay_s
-        self._up = Line(rate)
-        self._down = Line(rate)
+        self._up = RateLimiter(rate)
+        self._down = RateLimiter(rate)
         self._peers: dict[int, Route] = {}
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}

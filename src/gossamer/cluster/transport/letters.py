@@ -196,7 +196,7 @@ class LetterOutbox:
         if not header.goes_first:
             for older in self._unconfirmed(address):
                 if not older.is_written:
-                    older.abandon(LinkFailed("a newer letter goes in its place"))
+                    older.abandon(LinkFailed("a newer letter replaces it"))
         self._send_waiting(address)
 
     def _unconfirmed(self, address: Key) -> list[Sending]:

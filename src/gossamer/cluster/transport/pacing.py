@@ -13,7 +13,7 @@ _READ_LATE_S = 0.05
 """Bytes that are read up to this long after they arrived do not delay those behind them."""
 
 
-class Line:
+class RateLimiter:
     """A rate limiter for one direction of a link, shared by all its transfers.
 
     Time is passed in, so that the arithmetic is exact and can be tested without waiting. Transfers

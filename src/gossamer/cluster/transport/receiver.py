@@ -22,7 +22,7 @@ from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, refusal_of
 from gossamer.cluster.transport.letters import LetterInbox
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.pacing import Line, Meter, Watchdog
+from gossamer.cluster.transport.pacing import Meter, RateLimiter, Watchdog
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.sender import (
     RPC_ERRORS,
@@ -97,7 +97,7 @@ class Receiver:
     limits: Limits
     inbox: Box
     mailbox: Box
-    line: Line
+    limiter: RateLimiter
     delay_s: float
     counters: Counters
     secure: bool
@@ -115,7 +115,8 @@ class Receiver:
         """Handle the stream of one message or letter."""
         stream = _Stream()
         entry: IncomingMessage | None = None
-        sender, box = -1, self.inbox
+        sender = -1
+        box = self.inbox
         connection = self._connections.setdefault(context.peer(), Meter())
         try:
             try:
@@ -161,7 +162,8 @@ class Receiver:
         return self.inbox if header.note is None else self.mailbox
 
     async def _header(self, context: Context, connection: Meter) -> Header:
-        loop, patience_s = asyncio.get_running_loop(), self.limits.header_timeout
+        loop = asyncio.get_running_loop()
+        patience_s = self.limits.header_timeout
         try:
             async with asyncio.timeout(None) as timeout:
                 watchdog = Watchdog(
@@ -257,7 +259,8 @@ class Receiver:
         assert raw is not None
         memory = raw.numpy()
         loop = asyncio.get_running_loop()
-        reported_at, reported_bytes = float("-inf"), 0
+        reported_at = float("-inf")
+        reported_bytes = 0
         meters = [self._connections.setdefault(context.peer(), Meter())]
         if not entry.header.goes_first:
             meters.append(self.route_to(entry.header.sender).received)
@@ -292,7 +295,7 @@ class Receiver:
         entry.received = end
         self.counters.bytes_received += len(chunk)
         loop = asyncio.get_running_loop()
-        if (wait_s := self.line.receive(len(chunk), loop.time()) - loop.time()) > 0:
+        if (wait_s := self.limiter.receive(len(chunk), loop.time()) - loop.time()) > 0:
             await asyncio.sleep(wait_s)
 
     # ------------------------------------------------------------------------------------- answers

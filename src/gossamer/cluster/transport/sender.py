@@ -17,7 +17,7 @@ from torch import Tensor
 
 from gossamer.cluster.net.channels import cancellable
 from gossamer.cluster.transport.copier import Copy
-from gossamer.cluster.transport.pacing import Line, Turn, Watchdog
+from gossamer.cluster.transport.pacing import RateLimiter, Turn, Watchdog
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
@@ -87,7 +87,7 @@ class Sender:
 
     keepalive_s: float
     delay_s: float
-    line: Line
+    limiter: RateLimiter
     counters: Counters
     background: Callable[[asyncio.Task[None]], None]  # keeps a task until it is done
 
@@ -413,15 +413,15 @@ class Sending:
         """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
         rate = self._route.sent.recent_bytes(asyncio.get_running_loop().time())
         fitting = min(max(rate * _CHUNK_S, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
-        piece = max(self._sender.line.piece_bytes(_PACED_PIECE_S), _LEAST_PACED_BYTES)
+        piece = max(self._sender.limiter.piece_bytes(_PACED_PIECE_S), _LEAST_PACED_BYTES)
         return int(min(fitting, piece))
 
     async def _pace(self, num_bytes: int) -> None:
         """Wait until the rate limit lets `num_bytes` pass."""
         loop = asyncio.get_running_loop()
-        if self._sender.line.rate is None or self._control:
+        if self._sender.limiter.rate is None or self._control:
             return
-        when = self._sender.line.send(num_bytes, loop.time())
+        when = self._sender.limiter.send(num_bytes, loop.time())
         patience_s = self._sender.keepalive_s / 4
         while (left := when - loop.time()) > 0:
             await asyncio.sleep(min(left, patience_s))
@@ -431,7 +431,7 @@ class Sending:
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
         """Write a frame."""
         if self._control:
-            self._sender.line.charge(len(frame), asyncio.get_running_loop().time())
+            self._sender.limiter.charge(len(frame), asyncio.get_running_loop().time())
         await call.write(frame)
         self._sender.counters.bytes_sent += len(frame)
 
