@@ -479,7 +479,8 @@ def find_peer_id(records: list[MemberRecord], request: JoinRequest, plan: RunSpe
 
     Raises `EventRefused` if the run has no such peer id, or no free one.
     """
-    index, role = request.worker, request.role
+    index = request.worker
+    role = request.role
     if index is None:
         same = [s.worker for s in records if s.alive and s.nonce == request.nonce]
         index = same[0] if same else free_peer_id(records, role, plan)

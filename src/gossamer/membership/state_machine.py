@@ -250,7 +250,8 @@ class Membership:
         record.unreached = {peer: record.unreached.get(peer, now_s) for peer in report.unreached}
         record.figures = {name: getattr(report, name) for name in Figures.model_fields}
         if record.phase == "running":  # a joiner begins in the middle
-            every_s, since_s = self.plan.report_every_s, now_s - record.counted_s
+            every_s = self.plan.report_every_s
+            since_s = now_s - record.counted_s
             rounds = (
                 report.round_started - record.round_started
             )  # after an outage: of a longer time
@@ -668,7 +669,8 @@ class Membership:
             self.history = self.history or max(rounds.values()) > 0
             founders = [record for record in workers if record.worker in rounds]
             self.generation = 1 + max(self.generation, *(record.generation for record in workers))
-        members, round_index = tuple(rounds), min(rounds.values())
+        members = tuple(rounds)
+        round_index = min(rounds.values())
         if start == "seed" and self.log.newest_started < 0 and not self.log.of_round(0).workers:
             self.log = MemberLog(members, lead=LEAD_ROUNDS)
         else:

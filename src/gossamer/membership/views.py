@@ -40,7 +40,8 @@ class Notes:
 
 def note_of(membership: Membership) -> str:
     """Return what the run waits for, and what to do about it; empty if it waits for nothing."""
-    plan, records = membership.plan, membership.seats
+    plan = membership.plan
+    records = membership.seats
     settling = [record.worker for record in records if record.settling]
     if settling:
         return f"the coordinator has restarted and waits to hear from {_names(settling, plan)}"

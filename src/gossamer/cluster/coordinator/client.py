@@ -194,7 +194,8 @@ class Client:
             fingerprint=fingerprint(configuration),
         )
         self.me = await self._call_with_retries("Join", request, JoinReply, patience_s, idle=True)
-        self._joined, self._view = request, self.me.view
+        self._joined = request
+        self._view = self.me.view
         self._follows.set()
         return self.me
 
@@ -390,7 +391,8 @@ class Client:
             patience_s: how long to retry a temporary refusal; None: for ever.
             idle: the caller can do nothing else meanwhile; raise as `check_reach` does.
         """
-        failures, loop = 0, asyncio.get_running_loop()
+        failures = 0
+        loop = asyncio.get_running_loop()
         refused_since_s: float | None = None
         while True:
             try:

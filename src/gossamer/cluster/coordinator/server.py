@@ -155,7 +155,8 @@ class Coordinator:
 
     def _without_store(self, run_id: str, *, history: bool = False) -> Membership:
         """Return the membership of a run that resumes from its workers' checkpoints."""
-        now, base = self._clock.now(), random.getrandbits(32)
+        now = self._clock.now()
+        base = random.getrandbits(32)
         return Membership(self._plan, run_id, history=history, base=base, now_s=now)
 
     def _begin_revisions(self, newest: int, *, known: int) -> None:
@@ -423,7 +424,8 @@ class Coordinator:
         warnings = await check_address(request.address, self._host, keepalive_s, known=known)
         self._admit(context, joins=True)  # it may have been revoked meanwhile
         request = request.model_copy(update={"worker": worker})
-        now, run_id = self._clock.now(), request.run_id
+        now = self._clock.now()
+        run_id = request.run_id
         if run_id is not None and self._is_free_for(run_id):
             self._take_over(self._without_store(run_id), known=0)
             self._emit("restored", {"run_id": run_id, "worker": worker})

@@ -322,7 +322,8 @@ class UserSchedule:
 
         Raises `ConfigError` if that worker has other schedulers or groups of parameters.
         """
-        groups, states = self._groups(), given["schedulers"]
+        groups = self._groups()
+        states = given["schedulers"]
         if len(states) != len(self._schedulers) or len(given["groups"]) != len(groups):
             raise ConfigError(
                 f"the schedule that this worker copies is of {len(states)} schedulers and "

@@ -173,9 +173,11 @@ class GroupSite:
             value: dict[str, Any] = message["value"]
             return value
         try:
-            value, failure = work(), None
+            value = work()
+            failure = None
         except GossamerError as error:
-            value, failure = {}, error
+            value = {}
+            failure = error
         message = {"value": value, "error": None if failure is None else described(failure)}
         text = torch.frombuffer(bytearray(json.dumps(message).encode()), dtype=torch.uint8)
         self._broadcast_tensor(torch.tensor([len(text)], device="cpu"))

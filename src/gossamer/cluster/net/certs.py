@@ -172,7 +172,8 @@ def revoke(folder: Path, names: Sequence[str], hosts: Sequence[str] = ()) -> lis
     editions = read_editions(folder, _authority_id(authority))
     replacements = {}
     for name in dict.fromkeys(names):
-        path, alternatives = folder / f"{name}.pem", given
+        path = folder / f"{name}.pem"
+        alternatives = given
         # By the clock, so that the edition is new even if the list was lost.
         edition = max(int(datetime.now(UTC).timestamp()), editions.get(name, 0) + 1)
         if path.exists():
@@ -407,10 +408,12 @@ class Credentials:
 
         Raises `ConfigError` where one is missing, damaged, expired or does not fit the others.
         """
-        folder, now = Path(folder), now or datetime.now(UTC)
+        folder = Path(folder)
+        now = now or datetime.now(UTC)
         authority = _load_certificate(folder / "ca.pem")
         own_path, key_path = folder / f"{name}.pem", folder / f"{name}-key.pem"
-        own, key = _load_certificate(own_path), _load_key(key_path)
+        own = _load_certificate(own_path)
+        key = _load_key(key_path)
         _check_validity(authority, folder / "ca.pem", now)
         _check_validity(own, own_path, now)
         try:

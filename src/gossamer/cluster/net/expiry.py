@@ -50,7 +50,8 @@ class ExpiryNotes:
 
 
 def _warning(ends: Mapping[str, datetime], now: datetime) -> str:
-    names, end = list(ends), min(ends.values())
+    names = list(ends)
+    end = min(ends.values())
     holders = ", ".join(names[:_NAMES_SHOWN])
     if len(names) > _NAMES_SHOWN:
         holders += f" and {len(names) - _NAMES_SHOWN} more"

@@ -167,7 +167,8 @@ class Checkpoints:
         self, number: int, blank: MethodState
     ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
         """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
-        document, tensors = self._document(number), StoredTensors(self._folder(number) / self.file)
+        document = self._document(number)
+        tensors = StoredTensors(self._folder(number) / self.file)
         if not is_unsealed(document):
             return document, tensors
         scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
@@ -285,7 +286,8 @@ class Checkpoints:
         no file, and a damaged file spoils only one of them. One part after the other is
         written again in any case, so that damage does not last.
         """
-        oldest, linked = number - self.kept, {}
+        oldest = number - self.kept
+        linked = {}
         for index, (name, tensors) in enumerate(parts.items()):
             is_renewed = index == number // self.kept % len(parts)
             if name in self._written.get(oldest, ()) and not is_renewed:
@@ -408,7 +410,8 @@ class SyncerCheckpoints(Checkpoints):
         if not numbers:
             raise CheckpointError(f"{self.root} holds no checkpoint of a syncer")
         document, saved = self._content(numbers[-1], blank)
-        path, tensors = self._folder(numbers[-1]) / self.file, state_tensors(blank)
+        path = self._folder(numbers[-1]) / self.file
+        tensors = state_tensors(blank)
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
         if files := [path.with_name(name) for name in document.get("parts", ())]:
             _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts})

@@ -49,7 +49,8 @@ def write_final(root: Path, replica: Replica) -> None:
     Raises `OSError` where the disk is full or may not be written to; nothing half-written stays.
     """
     root.mkdir(parents=True, exist_ok=True)
-    path, target = root / FINAL, root / ".final.partial"
+    path = root / FINAL
+    target = root / ".final.partial"
     tensors = {
         "parameters": replica.parameters,
         "buffers": replica.buffers,

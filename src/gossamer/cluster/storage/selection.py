@@ -134,7 +134,8 @@ def read_label(checkpoint: Path) -> dict[str, Any]:
 
 def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
     """Return the checkpoints and the result in a worker's folder."""
-    checkpoints, models = complete(folder), []
+    checkpoints = complete(folder)
+    models = []
     check_versions(checkpoints.values(), [SCHEMA_VERSION])
     for rounds, checkpoint in checkpoints.items():
         label = read_label(checkpoint)

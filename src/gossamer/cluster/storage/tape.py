@@ -208,7 +208,8 @@ class Tape:
         return letter
 
     def _record_event(self, key: Key, *, waited: bool, outcome: object = None) -> None:
-        number, passed_us = self._number(key), -1
+        number = self._number(key)
+        passed_us = -1
         if waited:
             passed_us = max(1, self._elapsed_us() - self._now_us)
             self._now_us += passed_us

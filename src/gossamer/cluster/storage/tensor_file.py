@@ -112,7 +112,8 @@ class TemporaryTensors:
             count = os.preadv(self._handle, [memory], offset)
             if count == 0:
                 raise OSError("a temporary file of tensors has been truncated")
-            memory, offset = memory[count:], offset + count
+            memory = memory[count:]
+            offset = offset + count
         return tensor
 
 

@@ -151,7 +151,8 @@ class RoundTotals:
 
     def summary(self) -> dict[str, Any]:
         """Return the totals' entries of a run's summary; its time is that of the last event."""
-        totals, workers = self.totals, self._num_workers
+        totals = self.totals
+        workers = self._num_workers
         return {
             "samples": totals.samples,
             "time_s": self.time_s(self._latest_s),

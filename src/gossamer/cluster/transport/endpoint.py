@@ -190,7 +190,8 @@ class GrpcTransport(Transport, Mail):
         The receiving end of a broken link sees no failure of a message that never began to arrive.
         But its own connection to the sender breaks as well, and does not come back.
         """
-        loop, keepalive_s = asyncio.get_running_loop(), self._limits.keepalive
+        loop = asyncio.get_running_loop()
+        keepalive_s = self._limits.keepalive
         while True:
             await asyncio.sleep(keepalive_s / 8)
             sent_to = {s.header.receiver for s in self._sendings if not s.is_done}

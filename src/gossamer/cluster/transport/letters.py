@@ -44,7 +44,8 @@ class LetterInbox(Letterbox):
 
     def offer(self, header: Header) -> IncomingMessage:
         """Return the entry for an announced letter, "taken" if a duplicate. Raises `Refused`."""
-        sender, tag = header.sender, header.tag
+        sender = header.sender
+        tag = header.tag
         if self._closing:
             raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         if sender in self._lost:

@@ -276,7 +276,8 @@ class Receiver:
             for meter in meters:
                 meter.add(len(chunk), loop.time())
             if loop.time() - reported_at >= _PROGRESS_S or entry.received > 2 * reported_bytes:
-                reported_at, reported_bytes = loop.time(), entry.received
+                reported_at = loop.time()
+                reported_bytes = entry.received
                 await self._reply(context, Reply("progress", entry.received))
 
     async def _put(

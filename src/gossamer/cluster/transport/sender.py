@@ -173,7 +173,8 @@ class Sending:
 
     def precedes(self, header: Header) -> bool:
         """Return whether `header` has a later round or step, with the same kind and receiver."""
-        mine, other = self.header.tag, header.tag
+        mine = self.header.tag
+        other = header.tag
         return (
             self.header.receiver == header.receiver
             and mine.kind == other.kind
@@ -339,7 +340,8 @@ class Sending:
 
     async def _write(self, call: aio.StreamStreamCall[bytes, bytes], header: Header) -> None:
         """Write header, chunks and trailer. Errors of the stream are left to `_read`."""
-        payload, go = self._payload, self._go
+        payload = self._payload
+        go = self._go
         if payload is None:
             return  # abandoned before this attempt began
         assert go is not None

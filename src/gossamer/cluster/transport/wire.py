@@ -200,7 +200,8 @@ def parse_header(frame: bytes) -> Header:
         )
     if len(frame) < _START.size + _FIXED.size + _CHECKSUM.size:
         raise Refused(Reason.MALFORMED, "the header ends early")
-    body, (checksum,) = frame[: -_CHECKSUM.size], _CHECKSUM.unpack(frame[-_CHECKSUM.size :])
+    body = frame[: -_CHECKSUM.size]
+    (checksum,) = _CHECKSUM.unpack(frame[-_CHECKSUM.size :])
     if zlib.crc32(body) != checksum:
         raise Refused(Reason.MALFORMED, "the header's checksum differs")
     flags, code, num_dims, sender, receiver, *rest = _FIXED.unpack_from(body, _START.size)
