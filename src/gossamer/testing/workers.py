@@ -1,4 +1,4 @@
-"""Run a coroutine once per worker in the simulated world, without a method or a model to train.
+"""Run a coroutine once per worker in the simulator, without a method or a model to train.
 
     async def work(ctx, round_):
         values = torch.full((10,), float(ctx.worker))
@@ -8,7 +8,7 @@
     outcome = run_workers(4, work, network=Network(latency="10ms"))
     outcome.results[0]      # 1.5 everywhere
 
-A check written against `RunWorkers` holds in any world that can start workers this way.
+A check written against `RunWorkers` holds in any runtime that can start workers this way.
 """
 
 from __future__ import annotations
@@ -78,10 +78,10 @@ class Outcome(Generic[T]):
 
 
 class RunWorkers(Protocol):
-    """A world that runs `work` once on each of `num_workers` workers, for portable checks."""
+    """A runtime that runs `work` once on each of `num_workers` workers, for portable checks."""
 
     def __call__(self, num_workers: int, work: Work[T]) -> Outcome[T]:
-        """Results by worker. An error that leaves `work` ends the run and is raised."""
+        """Return the results by worker. An error that leaves `work` ends the run and is raised."""
 
 
 def run_workers(
@@ -101,15 +101,15 @@ def run_workers(
     Args:
         num_workers: workers; at least 1.
         work: what a worker does in one round; what it returns in the last one is its result.
-        network, timing, faults: the simulated world; by default a fast one where nothing fails.
+        network, timing, faults: of the simulation; by default it is fast, and nothing fails.
         task, training: what `ctx.train` does; by default steps on a small quadratic.
         num_rounds: how often `work` is called on each worker.
         seed: of everything that is drawn.
 
     Raises:
         ConfigError: the settings do not fit together.
-        GossamerError: what `work` raised and the world does not take for the loss of one worker
-            (`NonFiniteError` and `OutOfSync` are such losses), or what the world found.
+        GossamerError: what `work` raised and the simulator does not take for the loss of one worker
+            (`NonFiniteError` and `OutOfSync` are such losses), or what the simulator found.
     """
     if num_workers < 1 or num_rounds < 1:
         raise ConfigError(f"at least one worker and round, got {num_workers=}, {num_rounds=}")
