@@ -152,12 +152,10 @@ class RemoteEnd(Transport):
 class _NamespacedEndpoints:
     """Implements `Endpoints`."""
 
-    def __init__(
-        self, factory: _AgentFactory, num_workers: int, hosts: Hosts, options: dict[str, Any]
-    ):
+    def __init__(self, forge: _Forge, num_workers: int, hosts: Hosts, options: dict[str, Any]):
         self.keepalive_s = float(options["limits"]["keepalive"])
         self.slack_s = SLACK_S
-        self._factory = factory
+        self._forge = forge
         self._hosts = hosts
         self._options = options
         self._cut: list[tuple[int, int]] = []
@@ -166,7 +164,7 @@ class _NamespacedEndpoints:
             self._introduce(worker)
 
     def _start(self, worker: int) -> RemoteEnd:
-        return self._factory.start(
+        return self._forge.start(
             {
                 **self._options,
                 "worker": worker,
@@ -216,7 +214,7 @@ class _NamespacedEndpoints:
         await asyncio.gather(*(end.close() for end in self._ends))
 
 
-class _AgentFactory:
+class _Forge:
     """Forks agents from one process that has imported everything."""
 
     def __init__(self, folder: Path) -> None:
@@ -243,8 +241,8 @@ class _AgentFactory:
 class NamespaceHarness:
     """Implements `Harness`; made by `namespaced`."""
 
-    def __init__(self, factory: _AgentFactory, hosts: Hosts, certs: Path, limits: Limits) -> None:
-        self._factory = factory
+    def __init__(self, forge: _Forge, hosts: Hosts, certs: Path, limits: Limits) -> None:
+        self._forge = forge
         self._hosts = hosts
         self._certs = certs
         self._limits = limits
@@ -263,7 +261,7 @@ class NamespaceHarness:
             "limits": asdict(self._limits),
             "rate": rate,
         }
-        ends = _NamespacedEndpoints(self._factory, num_workers, self._hosts, options)
+        ends = _NamespacedEndpoints(self._forge, num_workers, self._hosts, options)
 
         async def work() -> None:
             async with asyncio.timeout(_SCENARIO_S):
@@ -288,8 +286,8 @@ def namespaced(
     """
     limits = limits or Limits(keepalive=KEEPALIVE_S, untaken_max=500_000.0)
     with tempfile.TemporaryDirectory() as folder, shaped_hosts(num_hosts, mbit=MBIT) as hosts:
-        factory = _AgentFactory(Path(folder))
+        forge = _Forge(Path(folder))
         try:
-            yield NamespaceHarness(factory, hosts, certs, limits)
+            yield NamespaceHarness(forge, hosts, certs, limits)
         finally:
-            factory.close()
+            forge.close()
