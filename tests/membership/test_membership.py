@@ -280,7 +280,7 @@ class Rig:
 
 
 EVENTS = ("enter", "step", "kill", "hang", "cut", "reassign", "leave")
-OTHER_EVENTS = ("dismiss", "step", "step", "enter", "checkpoint", "wait", "restart", "rebuild")
+OTHER_EVENTS = ("drain", "step", "step", "enter", "checkpoint", "wait", "restart", "rebuild")
 
 
 def act(rig: Rig, event: str, worker: int) -> None:
