@@ -1,4 +1,4 @@
-"""A worker's place in a run, which a launched program finds in its environment."""
+"""The environment variables that tell a launched program which worker of which run it is."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PREFIX = "GOSSAMER_"
 
 @dataclass(frozen=True)
 class WorkerEnvironment:
-    """A worker's place in a run. What is None was not said.
+    """The launcher's settings for one worker; None for those that are not given.
 
     Args:
         coordinator: its address, HOST:PORT.
@@ -30,14 +30,14 @@ class WorkerEnvironment:
     certificates: Path | None = None
 
     def variables(self) -> dict[str, str]:
-        """Return it as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
-        said = {name: value for name, value in vars(self).items() if value is not None}
-        return {PREFIX + name.upper(): str(value) for name, value in said.items()}
+        """Return these as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
+        given = {name: value for name, value in vars(self).items() if value is not None}
+        return {PREFIX + name.upper(): str(value) for name, value in given.items()}
 
     def check_alone(self, environment: Mapping[str, str]) -> None:
-        """Raise `ConfigError` in a process that torchrun has started beside another in this place.
+        """Raise `ConfigError` if torchrun has started several processes for one worker index.
 
-        Both would ask for it, and the first one would wait for the other in its first step.
+        All would ask for that index, and the first one would wait for the others in its first step.
         """
         if self.worker is not None and environment.get("RANK", "0") != "0":
             raise ConfigError(
@@ -48,17 +48,17 @@ class WorkerEnvironment:
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> WorkerEnvironment:
-        """Return what the variables say. Raises `ConfigError` where the index is no number."""
-        said = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
-        worker = said["worker"]
-        folder = said["folder"]
-        certificates = said["certificates"]
+        """Parse the environment variables. Raises `ConfigError` if the index is not a number."""
+        given = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
+        worker = given["worker"]
+        folder = given["folder"]
+        certificates = given["certificates"]
         if worker is not None and not (worker.isascii() and worker.isdigit()):
             raise ConfigError(f"{PREFIX}WORKER: an index from 0 on, got {worker!r}")
         return cls(
-            coordinator=said["coordinator"],
+            coordinator=given["coordinator"],
             worker=None if worker is None else int(worker),
-            host=said["host"],
+            host=given["host"],
             folder=None if folder is None else Path(folder),
             certificates=None if certificates is None else Path(certificates),
         )

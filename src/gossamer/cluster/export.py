@@ -126,8 +126,8 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
     Raises `OSError` if the folder cannot be written; no incomplete files are left.
     """
     try:
-        with written_atomically(out) as aside, beating_while_written(aside):
-            _write_model(aside, model, state, task)
+        with written_atomically(out) as temporary, beating_while_written(temporary):
+            _write_model(temporary, model, state, task)
     except (OSError, SafetensorError) as error:  # the library's error for a full disk
         raise OSError(f"cannot write {out}: {error}") from None
 

@@ -101,7 +101,7 @@ class Work(Protocol):
         """Return what all processes of the run must have in common."""
 
     def build_engine(self) -> StepEngine:
-        """Return what trains the model. Raises `ConfigError`."""
+        """Return the engine that trains the model. Raises `ConfigError`."""
 
     def write_model(self, root: Path, replica: Replica) -> None:
         """Write the trained model to a worker's folder."""
@@ -126,13 +126,13 @@ def _accepts_released_arguments(cls: type[J]) -> type[J]:
 @_accepts_released_arguments
 @dataclass(frozen=True)
 class Job:
-    """A method on a task.
+    """A recipe's work for the processes of a cluster run: a method, a task and their settings.
 
     Args:
-        step_time_s: the least time of an inner step, to play a larger model; 0: as fast as it goes.
+        step_time_s: the least time of an inner step, to emulate a larger model; 0: no pacing.
         checkpoint_every: rounds between a worker's checkpoints; 0: none.
-        about_task: what must be the same of the task on all machines, as JSON.
-        tape: each process writes down its course of events, for a replay.
+        about_task: the task's settings that must be equal on all hosts, as JSON.
+        tape: each process writes an event tape, for a replay.
         recipe: the tables from which an export builds the model, with this machine's paths.
     """
 
@@ -183,7 +183,7 @@ class Job:
         return replace(self, training=self.training.model_copy(update=host))
 
     def build_engine(self) -> Engine:
-        """Tell the task about the run, and build its model. Raises `ConfigError`."""
+        """Prepare the task for the run, and build its model. Raises `ConfigError`."""
         free = free_bytes(find_device(self.training.device))
         engine = self._engine(trains=True)
         plan_memory(
@@ -209,7 +209,7 @@ class Job:
         return engine
 
     def write_model(self, root: Path, replica: Replica) -> None:
-        """Write the vectors, which are still to be averaged with the other workers'."""
+        """Write this worker's vectors, which are still to be averaged with the other workers'."""
         write_final(root, replica)
 
     @cached_property

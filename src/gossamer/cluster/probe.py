@@ -1,8 +1,8 @@
-"""Measures the path between every two sites, before there is a run.
+"""Measures latency and rate between every two sites, before there is a run.
 
 Worker 0 listens, and the others join it. It names the pairs that measure at the same time, so that
-no two of them share a site's link, and collects what they found. All of it are messages of the
-transport that a run uses: the same ports, the same certificates.
+no two of them share a site's link, and collects what they found. Everything is sent by the
+transport of a run, with the same ports and certificates.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _ANSWER_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class LinkSpeed:
-    """The path to a peer: seconds one way, and bytes per second while bytes come back as well."""
+    """A link's one-way latency in seconds, and its bytes per second with traffic both ways."""
 
     latency_s: float
     rate: float
@@ -45,12 +45,12 @@ class LinkSpeed:
 async def measure_link(
     transport: Transport, me: int, peer: int, *, turn: int = 0, seconds: float = 1.0
 ) -> LinkSpeed:
-    """Measure the path to `peer`, who has to call this too.
+    """Measure the link to `peer`, which has to call this function too.
 
     Args:
-        turn: of this pair, counting up: each has tags of its own.
-        seconds: that the longest transfer should take. It takes longer on links of less than 64 KiB
-            in that time.
+        turn: the number of this measurement; each turn has its own tags.
+        seconds: the target duration of the longest transfer. It takes longer on links of less than
+            64 KiB in that time.
 
     Raises `CommError` where nothing, or not everything, gets through.
     """
@@ -73,8 +73,9 @@ async def measure_link(
 
 
 async def _ping(transport: Transport, peer: int, first: int) -> float:
-    """Return half of the shortest way there and back."""
-    loop, trips = asyncio.get_running_loop(), list[float]()
+    """Return half of the shortest round-trip time."""
+    loop = asyncio.get_running_loop()
+    trips = list[float]()
     for step in range(first, first + _PINGS):
         began_s = loop.time()
         transport.send(peer, Tag("ping", 0, step), torch.zeros(1, device="cpu"), traffic=CONTROL)
@@ -90,10 +91,10 @@ async def _answer_pings(transport: Transport, peer: int, first: int) -> None:
 
 
 async def _send(transport: Transport, peer: int, first: int, seconds: float) -> float:
-    """Send more and more at once, until that takes long enough; return the rate.
+    """Send growing payloads until one takes long enough, and return the rate.
 
-    It is that of the bytes by which the last transfer is larger than the one before: what each
-    transfer costs by itself, and its slow start, are in both.
+    The rate comes from the difference between the last two transfers, which cancels the fixed cost
+    of a transfer and its slow start.
     """
     loop = asyncio.get_running_loop()
     size = _FIRST_BYTES
@@ -118,7 +119,7 @@ async def _send(transport: Transport, peer: int, first: int, seconds: float) -> 
 
 
 async def _take(transport: Transport, peer: int, first: int) -> None:
-    """Take what the peer sends, up to the single byte that ends it."""
+    """Receive the peer's payloads, up to the single byte that marks their end."""
     for step in range(first, first + _STEPS):
         if (await transport.recv(peer, Tag("bulk", 0, step), _ANSWER_S)).numel() == 1:
             return
@@ -130,15 +131,15 @@ _TURN_S = 90.0  # for all pairs of a turn to be done, or to have failed
 _DIAL_S = 5.0
 _GRACE_S = 2.0
 _RUN = "probe"
-_NOWHERE = -1
+_NO_PARTNER = -1
 _LATENCY_MAX_S, _RATE_MAX = 60.0, 1e12
 
-Tell = Callable[[str], object]
+Notify = Callable[[str], object]
 
 
 @dataclass(frozen=True)
 class MeasuredLinks:
-    """The paths between all sites.
+    """The measured links between all sites.
 
     Args:
         addresses: by worker.
@@ -152,8 +153,8 @@ class MeasuredLinks:
 
     def unreachable(self) -> list[tuple[int, int]]:
         """Return the (source, destination) pairs between which nothing, or not all, got through."""
-        places = range(len(self.addresses))
-        return [(i, j) for i in places for j in places if i != j and not self.rates[i][j] > 0]
+        sites = range(len(self.addresses))
+        return [(i, j) for i in sites for j in sites if i != j and not self.rates[i][j] > 0]
 
     def check(self) -> None:
         """Raise `RunFailed` naming the pairs that cannot reach each other, and what to look at."""
@@ -171,26 +172,27 @@ class MeasuredLinks:
 def turns(num_workers: int) -> list[list[int]]:
     """Return each worker's partner in each turn, -1 for none, so that all pairs meet once."""
     size = num_workers + num_workers % 2
-    ring, found = list(range(size)), []
+    ring = list(range(size))
+    found = []
     for _ in range(size - 1):
-        partners = [_NOWHERE] * size
+        partners = [_NO_PARTNER] * size
         for first, second in zip(ring[: size // 2], reversed(ring[size // 2 :]), strict=True):
             partners[first], partners[second] = second, first
-        found.append([p if p < num_workers else _NOWHERE for p in partners[:num_workers]])
+        found.append([p if p < num_workers else _NO_PARTNER for p in partners[:num_workers]])
         ring = [ring[0], ring[-1], *ring[1:-1]]
     return found
 
 
 class Probe:
-    """One site's part.
+    """One site's part in measuring all links.
 
     Args:
-        worker: my index; 0 listens, the others join it.
+        worker: this site's index; 0 listens, the others join it.
         listen: HOST:PORT.
-        advertise: where the others reach me, if that differs.
+        advertise: where the others reach this site, if that differs.
         credentials: the worker's certificate; None only on this machine.
-        tell: hears of progress, a line at a time.
-        seconds: that the longest transfer of a measurement takes.
+        tell: called with each line of progress.
+        seconds: the target duration of a measurement's longest transfer.
 
     Raises `ConfigError`.
     """
@@ -202,25 +204,27 @@ class Probe:
         listen: str,
         advertise: str | None = None,
         credentials: Credentials | None = None,
-        tell: Tell = lambda line: None,
+        tell: Notify = lambda line: None,
         seconds: float = 1.0,
     ) -> None:
         self.worker = worker
         self._advertise = advertise
         self._credentials = credentials
-        self._tell = tell
+        self._notify = tell
         self._seconds = seconds
         self._transport = GrpcTransport(worker, _RUN, listen=listen, credentials=credentials)
 
     async def _start(self) -> str:
         return self._advertise or reachable(await self._transport.start())
 
-    # --------------------------------------------------------------------------------- worker 0
+    # ------------------------------------------------------------------------------------- worker 0
 
-    async def lead(self, num_workers: int, on_start: Tell = lambda address: None) -> MeasuredLinks:
+    async def lead(
+        self, num_workers: int, on_start: Notify = lambda address: None
+    ) -> MeasuredLinks:
         """Wait for the others, have all pairs measured, and return the result.
 
-        Raises `RunFailed` where somebody does not come or goes away.
+        Raises `RunFailed` if a site does not join, or leaves.
         """
         if not 2 <= num_workers <= WORKERS_MAX:
             raise ConfigError(f"--workers: from 2 to {WORKERS_MAX} sites; got {num_workers}")
@@ -237,7 +241,7 @@ class Probe:
             schedule = turns(num_workers)
             for turn, partners in enumerate(schedule):
                 pairs = [f"{i}-{j}" for i, j in enumerate(partners) if i < j]
-                self._tell(f"turn {turn + 1} of {len(schedule)}: pairs {', '.join(pairs)}")
+                self._notify(f"turn {turn + 1} of {len(schedule)}: pairs {', '.join(pairs)}")
                 await self._turn(turn, partners, measured)
             for i in others:
                 result = torch.tensor(
@@ -253,7 +257,7 @@ class Probe:
             await self._transport.close(_GRACE_S)
 
     async def _admit(self, worker: int, own_address: str) -> str:
-        """Wait until a worker has come; return its address."""
+        """Wait until a worker has joined, and return its address."""
         try:
             hello = await self._transport.recv(worker, Tag("hello", 0), PATIENCE_S)
             address = _as_text(hello)
@@ -263,7 +267,7 @@ class Probe:
                 f"worker {worker} has not come within {PATIENCE_S:g} s; start it there with "
                 f"--join {own_address} --index {worker}"
             ) from None
-        self._tell(f"worker {worker} is here, at {address}")
+        self._notify(f"worker {worker} is here, at {address}")
         return address
 
     async def _turn(self, turn: int, partners: list[int], measured: MeasuredLinks) -> None:
@@ -274,7 +278,7 @@ class Probe:
             *(self._report(i, turn) for i in range(1, len(partners))),
         )
         for i, (partner, report) in enumerate(zip(partners, reports, strict=True)):
-            if partner != _NOWHERE:
+            if partner != _NO_PARTNER:
                 latency_s, rate = (float(number) for number in report)
                 if not (0 <= latency_s <= _LATENCY_MAX_S and 0 <= rate <= _RATE_MAX):
                     raise RunFailed(f"worker {i} reports {latency_s} s and {rate} B/s; is it ours?")
@@ -290,7 +294,7 @@ class Probe:
             raise RunFailed(f"worker {worker} sends something else than a measurement")
         return report
 
-    # ------------------------------------------------------------------------------- the others
+    # ----------------------------------------------------------------------------------- the others
 
     async def follow(self, leader: str) -> MeasuredLinks:
         """Join worker 0 at `leader`, measure as it says, and return the whole result.
@@ -305,9 +309,9 @@ class Probe:
                     f"--advertise with this site's own address"
                 )
             self._transport.set_peer(0, leader)
-            await self._knock(leader)
+            await self._wait_for_leader(leader)
             self._send(0, "hello", 0, _as_bytes(address))
-            self._tell(f"joined {leader} as worker {self.worker}")
+            self._notify(f"joined {leader} as worker {self.worker}")
             addresses = _addresses(await self._transport.recv(0, Tag("roster", 0), PATIENCE_S))
             if self.worker >= len(addresses):
                 raise ConfigError(
@@ -327,19 +331,20 @@ class Probe:
         finally:
             await self._transport.close(_GRACE_S)
 
-    async def _knock(self, leader: str) -> None:
-        """Wait until worker 0 listens, and see that it lets this site in."""
+    async def _wait_for_leader(self, leader: str) -> None:
+        """Wait until worker 0 listens, and check that it accepts this site's certificate."""
         loop = asyncio.get_running_loop()
-        until_s, told = loop.time() + PATIENCE_S, False
+        until_s = loop.time() + PATIENCE_S
+        notified = False
         while (answer := await dial(leader, _DIAL_S)) != "accepted":
             if loop.time() > until_s:
                 raise RunFailed(
                     f"nobody listens at {leader} ({answer}); look at the address, the firewall and "
                     f"the port forwarding there"
                 )
-            if not told:
-                self._tell(f"waiting for {leader} ({answer})")
-                told = True
+            if not notified:
+                self._notify(f"waiting for {leader} ({answer})")
+                notified = True
             await asyncio.sleep(1.0)
         with contextlib.suppress(TimeoutError):
             fault = await tls_fault(leader, self._credentials, _DIAL_S, worker_name(0))
@@ -352,18 +357,18 @@ class Probe:
             if not partners:
                 return
             partner = partners[self.worker] if len(partners) == num_workers else self.worker
-            if partner == self.worker or not _NOWHERE <= partner < num_workers:
+            if partner == self.worker or not _NO_PARTNER <= partner < num_workers:
                 raise RunFailed(f"worker 0 names {partners} as partners, which makes no sense")
-            if partner != _NOWHERE:
-                self._tell(f"measuring the path to worker {partner}")
+            if partner != _NO_PARTNER:
+                self._notify(f"measuring the path to worker {partner}")
             self._send(0, "report", turn, await self._measure(turn, partner))
 
-    # ------------------------------------------------------------------------------------- both
+    # ----------------------------------------------------------------------------------------- both
 
     async def _measure(self, turn: int, partner: int) -> Tensor:
         """Return (latency, rate) to the partner; zeros where nothing gets through."""
         found = torch.zeros(2, dtype=torch.float64, device="cpu")
-        if partner != _NOWHERE:
+        if partner != _NO_PARTNER:
             with contextlib.suppress(CommError, TimeoutError):
                 async with asyncio.timeout(_TURN_S * 2 / 3):
                     speed = await measure_link(
@@ -383,7 +388,7 @@ def _as_bytes(text: str) -> Tensor:
 
 
 def _as_text(payload: Tensor) -> str:
-    """Return the text of a message. Raises `RunFailed` where it is none."""
+    """Return the text of a message. Raises `RunFailed` if it is not ASCII text."""
     try:
         return bytes(payload.tolist()).decode("ascii")
     except (ValueError, TypeError):

@@ -22,7 +22,7 @@ COORDINATOR_PORT = 7700
 
 
 def known_rate(rate: float | str | None) -> float | None:
-    """Return the rate of a line in bytes/s, or None if it was not given.
+    """Return the rate of a link in bytes/s, or None if it was not given.
 
     Raises `ConfigError` for an invalid rate.
     """
@@ -72,7 +72,7 @@ class ClusterSettings(FoundingSettings):
         return self
 
     def located(self, base: Path) -> ClusterSettings:
-        """The same with `certificates` as an absolute path, where it is below `base` or the cwd."""
+        """Return a copy in which `certificates` is absolute, if it is below `base` or the cwd."""
         path = None if self.certificates is None else find_file(self.certificates, base)
         return self if path is None else self.model_copy(update={"certificates": str(path)})
 
@@ -119,7 +119,7 @@ class CoordinatorSettings(FoundingSettings):
         return float(self.configuration.get("keepalive_s", KEEPALIVE_S))
 
     def plan(self) -> RunSpec:
-        """Return what the membership needs to know. Raises `ConfigError`."""
+        """Return the run's size and settings, for the membership. Raises `ConfigError`."""
         if self.min_workers is not None and self.min_workers > self.workers:
             raise ConfigError(
                 f"min_workers is at most workers ({self.workers}), got {self.min_workers}"
@@ -130,7 +130,7 @@ class CoordinatorSettings(FoundingSettings):
         return RunSpec(self.workers, self.rounds, settings, self.syncers, self.newcomers)
 
     def identity(self) -> dict[str, Any]:
-        """Return the settings that must not change when a coordinator goes on with a stored run."""
+        """Return the settings that must not change when a coordinator resumes a stored run."""
         return {
             "workers": self.workers,
             "syncers": self.syncers,
@@ -139,9 +139,9 @@ class CoordinatorSettings(FoundingSettings):
         }
 
     def change(self, saved: dict[str, Any]) -> bool:
-        """Return whether a stored run goes on with other settings, from its workers' checkpoints.
+        """Return whether a stored run resumes with other settings, from its workers' checkpoints.
 
-        Raises `ConfigError` if it cannot go on with these.
+        Raises `ConfigError` if it cannot resume with these settings.
         """
         membership, identity = saved["membership"], saved["identity"]
         difference = first_difference(identity, self.identity())
@@ -155,27 +155,30 @@ class CoordinatorSettings(FoundingSettings):
                 f"{self.store} holds a run of another configuration: {difference}; go on with that "
                 f"one, or name another file"
             )
-        if any(seat["phase"] in ALIVE for seat in membership["seats"]):
+        if any(record["phase"] in ALIVE for record in membership["seats"]):
             raise ConfigError(
                 f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
                 f"it was, and change that after `gossamer stop`"
             )
         if not self.syncers:
-            seats, away = _with_checkpoints(membership["seats"]), f"remove {self.store}"
-            check_none_left_behind(seats, self.workers, self.rounds, "with worker {}".format, away)
+            records = _with_checkpoints(membership["seats"])
+            away = f"remove {self.store}"
+            check_none_left_behind(
+                records, self.workers, self.rounds, "with worker {}".format, away
+            )
         return True
 
 
 def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:
-    """Return stored seats, each with its last two rounds: later checkpoints are not reported."""
-    seats = [MemberRecord.load(seat, 0.0) for seat in stored]
-    newest = max(seat.generation for seat in seats)
-    for seat in seats:
-        saved = seat.checkpoint_rounds if seat.generation == newest else ()
-        done = max([seat.rounds_completed, *saved])
-        seat.checkpoint_rounds = (done - 1, done)
-        seat.generation = newest
-    return seats
+    """Load member records with their last two rounds, as later checkpoints are not reported."""
+    records = [MemberRecord.load(record, 0.0) for record in stored]
+    newest = max(record.generation for record in records)
+    for record in records:
+        saved = record.checkpoint_rounds if record.generation == newest else ()
+        done = max([record.rounds_completed, *saved])
+        record.checkpoint_rounds = (done - 1, done)
+        record.generation = newest
+    return records
 
 
 def _without(keys: Container[str], document: Any) -> Any:

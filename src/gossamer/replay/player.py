@@ -197,10 +197,10 @@ class Player:
             ledger=Ledger(by_round=False),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=_at_once if self.part.computes_in_thread else None,
+            in_thread=_at_once if self.part.computes_in_thread else None,
         )
 
-    # ------------------------------------------------------------------------------------ stepping
+    # ------------------------------------------------------------------------------------- stepping
 
     @property
     def is_over(self) -> bool:
@@ -248,7 +248,7 @@ class Player:
         goes_on = "ends" if event is None else f"goes on with {event.key}"
         return f"asks for {self.recorder.asked}, and its tape {goes_on}"
 
-    # --------------------------------------------------------------------------------------- start
+    # ---------------------------------------------------------------------------------------- start
 
     async def _start(self) -> None:
         """Load the state that the process started from, and start the method."""
@@ -302,7 +302,7 @@ class Player:
             self.replica.optimizer.load_state_tensors(below("moments.", kept))
         return state
 
-    # ---------------------------------------------------------------------------------- boundaries
+    # ----------------------------------------------------------------------------------- boundaries
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Keep the state where other processes continue from it."""
@@ -349,7 +349,7 @@ class Player:
         replica = self.replica
         return self._at_boundary or (replica.parameters, replica.buffers, replica.counters)
 
-    # ----------------------------------------------------------------------------------------- end
+    # ------------------------------------------------------------------------------------------ end
 
     async def finish(self) -> None:
         """Cancel the method where its process was killed, or the replay is complete.

@@ -1,11 +1,14 @@
-"""Implements `gossamer.comm.context.Context` for one worker or syncer, in every world.
+"""Implements `gossamer.comm.context.Context` for a worker or syncer, in every runtime.
 
-A world supplies a carrier for messages and letters, and a trainer; these decide how long everything
-takes. The rest is here: counting bytes, noting progress, and exchanging nothing with a worker that
-has left the round.
+A runtime supplies an endpoint for messages and letters, and a trainer; these decide how long
+everything takes. The rest is here: counting bytes, noting progress, and exchanging nothing with a
+worker that has left the round.
 
 Payloads travel in host memory, and methods only see tensors on the replica's device. They are
-copied here, unless the carrier does that beside the event loop (`cluster.copier`).
+copied here, unless the endpoint does that in a thread (`gossamer.cluster.transport.copier`).
+
+A method's result depends on the seed, the data, and the answers of its context, in their order.
+Every answer must therefore pass through the recorder, or replays differ.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ from gossamer.utils.seeding import torch_stream
 
 P = ParamSpec("P")
 R = TypeVar("R")
-Beside = Callable[[Callable[[], Any]], Awaitable[Any]]
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class _Unsent:
@@ -72,8 +75,8 @@ class _Unsent:
         """Do nothing: no transfer was started."""
 
 
-class _Followed:
-    """A transfer whose end is one of a course's events."""
+class _RecordedTransfer:
+    """A transfer whose outcome is reported to the recorder."""
 
     def __init__(self, transfer: Transfer, recorder: Recorder, message: Outgoing) -> None:
         self._transfer = transfer
@@ -95,24 +98,25 @@ class WorkerContext(Outlet, Mail):
     """One worker's or syncer's `Context`.
 
     Args:
-        worker: its place: workers first, syncers after them, and then workers that came later.
+        worker: its peer id: workers first, then syncers, then workers that were not planned.
         spec: the run's size and settings.
-        members: gives the newest membership log that this worker has been told of.
+        members: returns the newest membership log that this worker has received.
         boundary: called at every round boundary with this context and the method's state.
         report: reports to the coordinator at once, as after each boundary.
-        warn: tells the user of something that the run goes on with.
+        warn: warns the user of a problem that does not stop the run.
         recorded: called with each metric: round, name and value.
-        connected: gives the workers that take part, as far as is known.
-        joining: gives those that a donor's state is on its way to.
-        present_syncers: gives the syncers that take part.
+        connected: returns the workers that take part, as far as is known.
+        joining: returns the workers that are receiving a donor's state.
+        present_syncers: returns the syncers that take part.
         norm_ratio_max, cuts_averages: see `gossamer.comm.context.Context`.
         training: settings of the workers' training.
-        beside: does arithmetic beside the event loop; None: it is done in it.
-        carrier_copies: the carrier takes and gives payloads on the replica's device.
+        in_thread: runs arithmetic in a thread; None: it runs in the event loop.
+        endpoint_copies: the endpoint accepts and returns payloads on the replica's device.
 
     Attributes:
-        course: records what a method is answered, or replays it; None: neither.
-        patience: extends waits for slow peers; None where a tape tells how each wait ended.
+        recorder: records the answers that the method gets, or replays them; None: neither.
+        patience: extends waits for slow peers; None in a replay, whose tape says how each wait
+            ended.
         continues, estimates_tokens: see `gossamer.comm.syncers.letters.LetterContext`.
         failure: why the method has called its result spoilt; None if it has not.
     """
@@ -143,7 +147,7 @@ class WorkerContext(Outlet, Mail):
         joining: Callable[[], tuple[int, ...]] = tuple,
         norm_ratio_max: float | None = None,
         cuts_averages: bool = True,
-        beside: Beside | None = None,
+        in_thread: InThread | None = None,
         endpoint_copies: bool = False,
     ) -> None:
         self.worker = worker
@@ -159,7 +163,7 @@ class WorkerContext(Outlet, Mail):
         self._settings = training
         self._trainer = trainer
         self._endpoint = endpoint
-        self._beside = beside
+        self._in_thread = in_thread
         self._copies = not endpoint_copies
         self._members = members
         self._boundary = boundary
@@ -184,10 +188,10 @@ class WorkerContext(Outlet, Mail):
         self._loss_steps = 0
         progress.forget_round()
 
-    # ------------------------------------------------------------------------------- questions
+    # ------------------------------------------------------------------------------------ questions
 
     def _untaped(self) -> WorkerContext:
-        """Return this context for work beside the method, which is not in its course of events."""
+        """Return a copy of this context without a recorder, for work outside the method."""
         other = copy.copy(self)
         other.recorder = None
         return other
@@ -201,22 +205,20 @@ class WorkerContext(Outlet, Mail):
 
     @property
     def computes_in_thread(self) -> bool:
-        """Return whether arithmetic is done beside the event loop."""
-        return self._beside is not None
+        """Return whether arithmetic runs in a thread, outside the event loop."""
+        return self._in_thread is not None
 
     def connected(self) -> tuple[int, ...]:
-        return self._looked_at("connected", self._connected())
+        return self._recorded_peers("connected", self._connected())
 
     def present_syncers(self) -> tuple[int, ...]:
-        return self._looked_at("present_syncers", self._present_syncers())
+        return self._recorded_peers("present_syncers", self._present_syncers())
 
     def joining(self) -> tuple[int, ...]:
-        return self._looked_at("joining", self._joining())
+        return self._recorded_peers("joining", self._joining())
 
-    def _looked_at(self, name: str, places: tuple[int, ...]) -> tuple[int, ...]:
-        return (
-            places if self.recorder is None else tuple(self.recorder.record_value((name,), places))
-        )
+    def _recorded_peers(self, name: str, peers: tuple[int, ...]) -> tuple[int, ...]:
+        return peers if self.recorder is None else tuple(self.recorder.record_value((name,), peers))
 
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]
@@ -225,12 +227,12 @@ class WorkerContext(Outlet, Mail):
         return self._trainer.scratch()
 
     async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        if self._beside is None:
+        if self._in_thread is None:
             out = kwargs.get("out")
             if isinstance(out, Tensor) and out.is_meta:
                 return cast(R, out)  # as it is: PyTorch imports its compiler to look at shapes
             return work(*args, **kwargs)
-        done: Awaitable[R] = self._beside(partial(work, *args, **kwargs))
+        done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
         return await (done if self.recorder is None else self.recorder.compute(("compute",), done))
 
     def now(self) -> float:
@@ -243,16 +245,18 @@ class WorkerContext(Outlet, Mail):
         return _Rounds(self, state)
 
     def planned_round(self, round_index: int) -> Round:
-        """Return the round with the members that this worker has been told of."""
-        return Round(round_index, self._seen("planned", self._members().planned(round_index)))
+        """Return the round with its members as planned in the newest membership log."""
+        return Round(
+            round_index, self._recorded_members("planned", self._members().planned(round_index))
+        )
 
     def refresh_members(self, round_: Round, *, to_repeat: bool = False) -> Round:
-        members = self._seen("present", self._members().present(round_.index))
+        members = self._recorded_members("present", self._members().present(round_.index))
         if to_repeat:
             self.left_out = sorted({*self.left_out, *round_.members.workers} - {*members.workers})
         return Round(round_.index, members)
 
-    def _seen(self, name: str, members: Members) -> Members:
+    def _recorded_members(self, name: str, members: Members) -> Members:
         if self.recorder is None:
             return members
         epoch, workers = self.recorder.record_value((name,), (members.epoch, members.workers))
@@ -261,7 +265,7 @@ class WorkerContext(Outlet, Mail):
     def task_group(self) -> TaskGroup:
         return TaskGroup()
 
-    # -------------------------------------------------------------------------------- messages
+    # ------------------------------------------------------------------------------------- messages
 
     def dispatch(self, message: Outgoing) -> Transfer:
         round_index = message.tag.round_index
@@ -271,7 +275,11 @@ class WorkerContext(Outlet, Mail):
         transfer: Transfer = _Unsent(message.dst)
         if self._members().takes_part(message.dst, round_index):
             transfer = self._endpoint.dispatch(in_host_memory(message) if self._copies else message)
-        return transfer if self.recorder is None else _Followed(transfer, self.recorder, message)
+        return (
+            transfer
+            if self.recorder is None
+            else _RecordedTransfer(transfer, self.recorder, message)
+        )
 
     def _charge(self, round_index: int, message: Outgoing) -> None:
         weight = self._endpoint.weight(message)
@@ -298,7 +306,7 @@ class WorkerContext(Outlet, Mail):
                 self._note_cause(src, tag, error)
                 if isinstance(error, TimedOut) and progress.repeats:
                     progress.note_in_vain(src, tag, wait_s)
-                elif isinstance(error, TimedOut):  # the method goes on without that message
+                elif isinstance(error, TimedOut):  # the method continues without that message
                     progress.count()
                 elif isinstance(error, PayloadNotFinite):
                     self._note_invalid(src, error)
@@ -327,7 +335,7 @@ class WorkerContext(Outlet, Mail):
     ) -> AbstractContextManager[None]:
         parts = itertools.count()
 
-        def tell(phase: int) -> None:
+        def broadcast(phase: int) -> None:
             # Not by `dispatch`: these depend on timing, and belong in no ledger or replay.
             own = tag._replace(phase=phase, part=next(parts))
             for peer in group:
@@ -337,7 +345,7 @@ class WorkerContext(Outlet, Mail):
                     )
 
         def notify(number: int, senders: list[int]) -> None:
-            tell(RENEWAL)
+            broadcast(RENEWAL)
             if number > LOOKS:
                 self.warn_once(
                     "slow average",
@@ -346,10 +354,10 @@ class WorkerContext(Outlet, Mail):
                 )
 
         def absent(key: Key, waited_s: float) -> None:
-            # Counted twice: a worker whose labels are wrong waits too, but has heard the others.
+            # Counted twice: a worker whose labels are wrong waits too, but hears from others.
             self.progress.note_in_vain(*key, 2 * waited_s)
             self._note_repeats()
-            tell(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
+            broadcast(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
 
         return self._endpoint.averaging(
             Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)
@@ -366,7 +374,7 @@ class WorkerContext(Outlet, Mail):
         if held:
             self.exchanges.note(kind, peer, self.round_index, None)
             return
-        # What was sent is given up when nothing comes, so the error of `recv` is the first cause.
+        # A send is cancelled when nothing arrives, so the error of `recv` is the first cause.
         error = self._recv_errors.pop((kind, peer), cause)
         why = f"messages between worker {peer} and a third were lost" if error is None else error
         self.exchanges.note(kind, peer, self.round_index, str(why))
@@ -394,7 +402,7 @@ class WorkerContext(Outlet, Mail):
         self.warn_of(src, error)
 
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
-        """Warn of a peer's first invalid message or letter, as most methods go on without it."""
+        """Warn of a peer's first invalid message or letter, as most methods silently skip it."""
         name = f"syncer {src - self.num_workers}" if src in self.syncers else f"worker {src}"
         self.warn_once(
             f"invalid {src}",
@@ -421,7 +429,7 @@ class WorkerContext(Outlet, Mail):
             raise PeerLost(f"worker {src} takes no part in this round, as is known by now")
         return await self._endpoint.recv(src, tag, wait_s)
 
-    # --------------------------------------------------------------------------------- letters
+    # -------------------------------------------------------------------------------------- letters
 
     def dispatch_letter(self, letter: Outgoing) -> None:
         self._charge(self.round_index, letter)
@@ -454,11 +462,11 @@ class WorkerContext(Outlet, Mail):
             nullcontext() if timeout is None else self.progress.waiting_for_letter(),
         ):
             work = self._endpoint.mail(seen, timeout)
-            # Two tasks of a worker may listen, of which one does so for ever.
+            # Two tasks of a worker may listen, one of them without a timeout.
             key = ("mail",) if timeout is None else ("mail", "timed")
             return await (work if self.recorder is None else self.recorder.record_wait(key, work))
 
-    # -------------------------------------------------------------------------------- training
+    # ------------------------------------------------------------------------------------- training
 
     async def train(self, num_steps: int) -> TrainReport:
         report = await self._training("train", self._trainer.train(num_steps))
@@ -495,7 +503,7 @@ class WorkerContext(Outlet, Mail):
         self._loss_steps += report.num_steps
         self.progress.samples += report.num_samples
 
-    # ------------------------------------------------------------------------------ boundaries
+    # ----------------------------------------------------------------------------------- boundaries
 
     async def checkpoint(self, state: MethodState) -> None:
         if self.worker in self.syncers:  # a syncer is in no round
@@ -530,12 +538,12 @@ class WorkerContext(Outlet, Mail):
         await self.recorder.boundary(state.rounds_completed, self._summed_boundary(state))
 
     async def _summed_boundary(self, state: MethodState) -> int:
-        """Pass the boundary; a checksum of a worker's parameters, 0 of a syncer, which has none."""
-        beside = self._untaped()
-        await self._boundary(beside, state)
+        """Pass the boundary, and return a checksum of the parameters; 0 for a syncer."""
+        untaped = self._untaped()
+        await self._boundary(untaped, state)
         if self.worker in self.syncers:
             return 0
-        return await beside.compute(checksum, self.replica.parameters)
+        return await untaped.compute(checksum, self.replica.parameters)
 
     def record(self, name: str, value: float) -> None:
         cell = self.progress.records.setdefault(name, [0.0, 0.0])
@@ -545,7 +553,7 @@ class WorkerContext(Outlet, Mail):
 
 
 class _Rounds:
-    """See `Context.rounds`.
+    """The iterator that `Context.rounds` returns.
 
     Not a generator, so that a method that is cancelled leaves nothing behind.
     """

@@ -31,7 +31,7 @@ class Donor:
 
     Args:
         worker: its index.
-        pack: copies the worker's state of this moment.
+        pack: copies the worker's current state.
         reassign: asks the coordinator for another donor, with an entry and the reason.
     """
 
@@ -63,12 +63,12 @@ class Donor:
                 donation = await self._pack(state)
                 continue  # look again for joiners assigned meanwhile
             for entry in due:
-                self._start(entry, self._give(ctx, entry, donation))
+                self._start(entry, self._donate(ctx, entry, donation))
         self._passed = state.rounds_completed
-        self.at_news(newest())
+        self.on_view(newest())
 
-    def at_news(self, view: View) -> None:
-        """Decline donations for which a newer view asks too late."""
+    def on_view(self, view: View) -> None:
+        """Decline the donations in a newer view whose boundary has already passed."""
         for entry in self._asked(view):
             if entry.round <= self._passed:
                 reason = f"worker {self._worker} had passed round {entry.round} already"
@@ -97,15 +97,15 @@ class Donor:
         task = asyncio.create_task(work, name=f"donor of worker {entry.worker}")
         self._tasks = [t for t in self._tasks if not t.done()] + [task]
 
-    async def _give(self, ctx: Context, entry: Entry, donation: Donation) -> None:
+    async def _donate(self, ctx: Context, entry: Entry, donation: Donation) -> None:
         try:
             given = await donate(ctx, entry.worker, join_tag(entry), donation)
             reason = "cannot reach the joiner"
-        except OSError as error:  # of what was put aside
+        except OSError as error:  # in reading the temporary copy
             given, reason = False, f"has lost the state: {error}"
         if not given:
             await self._decline(entry, f"worker {self._worker} {reason}")
 
     async def _decline(self, entry: Entry, reason: str) -> None:
-        with suppress(OutOfSync, RunFailed):  # the coordinator has given this worker up, or is gone
+        with suppress(OutOfSync, RunFailed):  # the coordinator has evicted this worker, or is gone
             await self._reassign(entry, reason)

@@ -1,11 +1,9 @@
-"""The parts of a worker's context that a world supplies: a carrier and a trainer.
+"""The parts that a runtime supplies to a worker's context: endpoint, trainer and recorder.
 
-The interface for recording the events of a method's run, and for replaying them.
-
-A method's numerics depend on the seed, the data, the answers that it gets from the world, and their
-order. All answers pass through `members.context`, which reports each one to a `Recorder`. Between
-machines the course is written to a tape (`cluster.tape`); a replay (`gossamer.replay`) gives the
-same answers in the same order.
+A method's numerics depend on the seed, the data, the answers that it gets from the runtime, and
+their order. All answers pass through `gossamer.runtime.context`, which reports each one to a
+`Recorder`. A cluster process writes them to a tape (`gossamer.cluster.storage.tape`); a replay
+(`gossamer.replay`) gives the same answers in the same order.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from gossamer.training.replica import TrainReport
 
 
 class Endpoint(Transport, Mail, Protocol):
-    """A carrier of messages and letters that knows their weight on the wire."""
+    """A transport for messages and letters that knows their size on the wire."""
 
     def weight(self, message: Outgoing) -> int:
         """Return the bytes that a message or letter is charged with."""
@@ -63,17 +61,17 @@ class Trainer(Protocol):
 R = TypeVar("R")
 
 Key = tuple[Any, ...]
-"""What is asked, by name; with whom; and the `Tag`, where there is one."""
+"""The identity of an event: the name of the call, the peer, and the `Tag` if there is one."""
 
 
 class Recorder(Protocol):
-    """The events of one method's run, each of which resumes one of its tasks."""
+    """Records or replays the events of a method's run; each resumes one of its tasks."""
 
     def now(self) -> float:
-        """Return the seconds, which change at events only, so that a replay reads the same."""
+        """Return the time in seconds; it changes only at events, so a replay reads the same."""
 
     async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
-        """Return what `work` brings from the world outside; a number is part of the event.
+        """Return the result of a wait for other processes; a numeric one is recorded too.
 
         Raises `CommError` as `work` does.
         """
@@ -82,10 +80,10 @@ class Recorder(Protocol):
         """Return the result of a computation, which a replay repeats instead of recording it."""
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
-        """Pass the boundary after so many rounds; `work` returns a checksum of the parameters."""
+        """Pass the boundary after `completed` rounds; `work` returns the parameters' checksum."""
 
     def record_value(self, key: Key, value: R) -> R:
-        """Return `value`, a view of the others in plain numbers."""
+        """Record and return `value`, which describes other processes in plain numbers."""
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:
         """Return the letter that `take` finds."""

@@ -1,4 +1,4 @@
-"""The letters that have come for one place; see `gossamer.comm.syncers.letters` for the rules."""
+"""The letters that one process has received; `gossamer.comm.syncers.letters` has the rules."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ class Letterbox:
 
     def __init__(self) -> None:
         self._letters: dict[LetterKey, Letter] = {}
-        self._newest: dict[LetterKey, int] = {}  # step of the newest that has come
+        self._newest: dict[LetterKey, int] = {}  # step of the newest letter received
         self._news = 0
         self._waiting: list[asyncio.Future[None]] = []
 
     def newest_step(self, key: LetterKey) -> int:
-        """Return the step of the newest letter that has come; -1 where none has."""
+        """Return the step of the newest letter received with this key; -1 if there is none."""
         return self._newest.get(key, -1)
 
     def count_keys(self, src: int) -> int:
-        """Return how many kinds and parts of a sender have come."""
+        """Return the number of (kind, part) pairs that were received from a sender."""
         return sum(key[0] == src for key in self._newest)
 
     def put(self, key: LetterKey, letter: Letter) -> bool:
-        """Keep a letter, unless one as new has come before; whether it is kept."""
+        """Store a letter unless one at least as new was received; return whether it is stored."""
         if letter.step <= self.newest_step(key):
             return False
         self._letters[key] = letter
@@ -76,7 +76,7 @@ class Letterbox:
         return self._news
 
     def content(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
-        """Return what it holds as plain values, and the payloads."""
+        """Return the letterbox's content for a checkpoint: plain values, and the payloads."""
         letters, payloads = [], {}
         for index, (key, letter) in enumerate(self._letters.items()):
             letters.append([*key, letter.step, letter.note])
@@ -85,7 +85,7 @@ class Letterbox:
         return {"news": self._news, "newest": newest, "letters": letters}, payloads
 
     def refill(self, content: dict[str, Any], payloads: dict[str, Tensor]) -> None:
-        """Hold what `content` gave, and what has come here since."""
+        """Restore the result of `content`, and keep the newer letters received meanwhile."""
         since = self._letters
         self._news = content["news"]
         self._newest = {(src, kind, part): step for src, kind, part, step in content["newest"]}
@@ -97,11 +97,11 @@ class Letterbox:
             self.put(key, letter)
 
     def count_anew(self, src: int) -> None:
-        """A sender is back, and its letters count from the beginning."""
+        """Forget the newest steps of a sender that has rejoined, as its steps may start lower."""
         self._newest = {key: step for key, step in self._newest.items() if key[0] != src}
 
     def clear(self) -> None:
-        """Forget all letters: what has come was for this process's part before."""
+        """Forget all letters, as they were sent before this process joined again."""
         self._letters.clear()
         self._newest.clear()
 

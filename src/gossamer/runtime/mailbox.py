@@ -1,7 +1,13 @@
-"""The messages to one worker, come or waited for: the receiving half of the transport's rules.
+"""The received and awaited messages of one worker: the receiving half of the transport's rules.
 
-Both runtimes use it (see `runtime.transport` for the rules). A message is an `Incoming` from the
-moment that it is announced. Its transport fills it and says how that ended; the method takes it.
+Both runtimes use it (see `gossamer.runtime.transport` for the rules). A message is an `Incoming`
+from the moment that it is announced. The transport fills it and reports the outcome; the method
+takes it.
+
+The deadline limits silence, not the length of a transfer. A member of an average that is still
+receiving over a slow link cannot send its next message, so four times in a deadline it sends the
+others an empty *renewal*, which extends their waits. An average that takes less than a quarter of
+the deadline sends none.
 """
 
 from __future__ import annotations
@@ -19,12 +25,12 @@ from gossamer.comm.tags import QUERY, RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 
 Key = tuple[int, Tag]  # sender, tag
-LOOKS = 4  # in a deadline, at the transfers of an average
+LOOKS = 4  # checks of an average's transfers in each deadline
 
 
 @dataclass(eq=False, slots=True)
 class Incoming:
-    """One message of another worker.
+    """A message from another worker, from its announcement until it is taken.
 
     Its state: "coming" (not all of it is here), "arrived", "handed" (to a receiver that is about to
     run), "taken", "failed".
@@ -33,17 +39,17 @@ class Incoming:
     key: Key
     state: str = "coming"
     payload: Tensor | None = None
-    error: CommError | None = None  # why it will not come
+    error: CommError | None = None  # why it will not arrive
     told: bool = False  # the receiver has had that error
 
     @property
     def is_coming(self) -> bool:
-        """Return whether more of it is to come."""
+        """Return whether the message is still being received."""
         return self.state == "coming"
 
     @property
     def bytes_so_far(self) -> int:
-        """Return how many of its bytes are here, while it is coming."""
+        """Return the number of bytes received so far, while the message is incomplete."""
         return 0
 
 
@@ -58,8 +64,8 @@ class Average:
         notify: sends a renewal to the other members; takes its number, from 1, and the senders
             whose payload is arriving.
         renewed: called whenever the deadline begins again.
-        absent: takes the key and the timeout of a wait for a member that has not come to the
-            average yet, which then goes on; None: such a wait times out.
+        absent: takes the key and the timeout of a wait for a member that has not reached the
+            average yet; that wait then continues; None: such a wait times out.
     """
 
     tag: Tag
@@ -68,12 +74,12 @@ class Average:
     renewed: Callable[[], None]
     absent: Callable[[Key, float], None] | None = None
     until_s: float = -math.inf  # none of its waits times out before
-    bytes_so_far: int = 0  # at the last look
+    bytes_so_far: int = 0  # at the last check
     renewals: int = 0  # sent so far
-    timer: asyncio.TimerHandle | None = None  # of the next look
+    timer: asyncio.TimerHandle | None = None  # of the next check
 
     def renew(self) -> None:
-        """Let its deadline count from now."""
+        """Restart the average's deadline."""
         self.until_s = asyncio.get_running_loop().time() + self.deadline_s
         self.renewed()
 
@@ -82,17 +88,17 @@ class Extender(Protocol):
     """Extends the waits for peers that make progress; see `gossamer.runtime.patience`."""
 
     def on_query(self, src: int, tag: Tag, payload: Tensor) -> None:
-        """Take a message of the kind `QUERY`."""
+        """Handle a message of the kind `QUERY`."""
 
     def extend(self, src: int, after_s: float) -> float | None:
-        """Return until when a wait for `src` goes on, if that is later than `after_s`."""
+        """Return the time until which a wait for `src` is extended, if later than `after_s`."""
 
 
 P = TypeVar("P", bound=Incoming)
 
 
 class Mailbox(Generic[P]):
-    """The messages of others to one worker."""
+    """One worker's incoming messages, and its waits for them."""
 
     def __init__(self, worker: int) -> None:
         self._worker = worker
@@ -101,7 +107,7 @@ class Mailbox(Generic[P]):
         self._waiting: dict[Key, asyncio.Future[P]] = {}
         self._waits_since: dict[Key, float] = {}
         self._timers: dict[Key, asyncio.TimerHandle] = {}
-        self._closed: set[Key] = set()  # given up; membership tests only
+        self._closed: set[Key] = set()  # no longer awaited; membership tests only
         self._lost: set[int] = set()  # workers known to be gone; membership tests only
         self._finished: set[int] = set()  # workers that send nothing new; membership tests only
         # By sender and kind: round, step and epoch of the newest that has arrived.
@@ -109,14 +115,14 @@ class Mailbox(Generic[P]):
         self._round_index = 0
         self._averages: dict[tuple[object, ...], Average] = {}  # by kind, round and step
 
-    # -------------------------------------------------------------------------- for the transport
+    # ---------------------------------------------------------------------------- for the transport
 
     def announce(self, incoming: P) -> None:
-        """Note that a parcel is coming."""
+        """Register a message whose transfer has begun."""
         self._incoming[incoming.key] = incoming
 
     def refusal(self, src: int, tag: Tag) -> CommError | None:
-        """Return why a message is not wanted; None where it is."""
+        """Return why a message must be refused; None if it is accepted."""
         if src in self._lost:
             return PeerLost(f"worker {self._worker} takes worker {src} for gone")
         if (src, tag) in self._closed or tag.round_index < self._round_index:
@@ -124,7 +130,7 @@ class Mailbox(Generic[P]):
         return None
 
     def arrive(self, incoming: P) -> None:
-        """Hand a parcel over that is complete."""
+        """Deliver a message that was received completely."""
         incoming.state, tag = "arrived", incoming.key[1]
         if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
@@ -136,20 +142,19 @@ class Mailbox(Generic[P]):
     def _note_newest(self, incoming: P) -> None:
         """Note a sender's newest round and step, and fail the waits for its earlier messages."""
         src, tag = incoming.key
-        peer_id, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
-        if newest is None or peer_id > newest:
-            self._newest[src, tag.kind] = peer_id
+        position, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
+        if newest is None or position > newest:
+            self._newest[src, tag.kind] = position
             self._wake_left_behind(src)
 
     def fail(self, incoming: P, error: CommError) -> None:
-        """Tell the receiver that a parcel will not come, or must not be taken."""
+        """Fail a message that will not arrive, or that must not be taken."""
         if incoming.is_coming or incoming.state == "arrived":
             incoming.state = "failed"
             incoming.error = error
             self._release(incoming)
-            if (
-                self._incoming.get(incoming.key) is incoming
-            ):  # not for a former process in this place
+            # The message may have been for a former process with this peer id.
+            if self._incoming.get(incoming.key) is incoming:
                 self._hand_over(incoming)
                 self._note_newest(incoming)
 
@@ -160,30 +165,30 @@ class Mailbox(Generic[P]):
             waiter.set_result(incoming)
 
     def _release(self, incoming: P) -> None:
-        """Forget the payload of a parcel that was taken or has failed."""
+        """Forget the payload of a message that was taken or has failed."""
         incoming.payload = None
 
     def _drop(self, incoming: P, error: CommError) -> None:
-        """Forget a parcel altogether."""
+        """Fail a message and forget it."""
         self.fail(incoming, error)
         if self._incoming.get(incoming.key) is incoming:
             del self._incoming[incoming.key]
 
-    # ------------------------------------------------------------------------------- left behind
+    # ---------------------------------------------------------------------------------- left behind
 
     def _why_never(self, key: Key) -> CommError | None:
         """Return the error of a message that its sender will never send; None if it still may.
 
-        It has sent something later of the same kind, or has ended; and it finishes what it sends
-        for a round before it begins the next.
+        That is so if the sender has ended or has sent something later of the same kind, since it
+        finishes sending for a round before it begins the next.
         """
         src, tag = key
         if self._is_coming(key):
             return None
-        newest, peer_id = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
-        if newest[:2] > peer_id or src in self._finished:
+        newest, position = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
+        if newest[:2] > position or src in self._finished:
             return OutOfSync(f"worker {src} has gone on without this worker")
-        if newest > (*peer_id, tag.epoch):
+        if newest > (*position, tag.epoch):
             return PeerLost(f"worker {src} has begun again, as the members have changed")
         return None
 
@@ -204,7 +209,7 @@ class Mailbox(Generic[P]):
         if not waiter.done():
             waiter.set_exception(error)
 
-    # ----------------------------------------------------------------------------- for the method
+    # ------------------------------------------------------------------------------- for the method
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         """See `Transport.recv`."""
@@ -229,11 +234,11 @@ class Mailbox(Generic[P]):
         return payload
 
     def _is_awaited(self, key: Key) -> None:
-        """Note that somebody begins to wait for a message."""
+        """Note that a task begins to wait for a message."""
         return
 
     def _forget_taken(self, incoming: P) -> None:
-        """Forget a parcel that was taken."""
+        """Forget a message that was taken."""
         self._incoming.pop(incoming.key, None)
 
     async def _wait(self, key: Key, timeout_s: float) -> P:
@@ -260,13 +265,13 @@ class Mailbox(Generic[P]):
                 del self._waiting[key]
 
     def _expire(self, key: Key, timeout_s: float, renewed_s: float = -math.inf) -> None:
-        """Give up what has not begun to come; the rest moves, or fails by itself."""
+        """Time out or extend a wait; a transfer under way is left to arrive or fail by itself."""
         if key not in self._waiting or self._waiting[key].done() or self._is_coming(key):
             return
         (src, tag), loop = key, asyncio.get_running_loop()
         average = self._averages.get(tag[:3])
         is_absent = self._newest.get((src, tag.kind), ())[:2] < (tag.round_index, tag.step)
-        # A timer may be early by rounding, so the time alone does not tell of a renewal.
+        # A timer may be early by rounding, so the time alone does not show a renewal.
         after_s = max(loop.time(), renewed_s)
         if average is not None and (until_s := average.until_s) > after_s:
             self._timers[key] = loop.call_at(until_s, self._expire, key, timeout_s, until_s)
@@ -287,7 +292,7 @@ class Mailbox(Generic[P]):
     def averaging(self, average: Average) -> Iterator[None]:
         """See `Context.averaging`."""
         self._averages[average.tag[:3]] = average
-        self._look(average)
+        self._renew_if_receiving(average)
         try:
             yield
         finally:
@@ -295,16 +300,16 @@ class Mailbox(Generic[P]):
             if average.timer is not None:
                 average.timer.cancel()
 
-    def _look(self, average: Average) -> None:
-        """Tell the other members if an awaited payload has moved since the last look."""
+    def _renew_if_receiving(self, average: Average) -> None:
+        """Renew an average's deadline if an awaited payload has advanced since the last check."""
         if average.deadline_s < math.inf:
             later = asyncio.get_running_loop().call_later
-            average.timer = later(average.deadline_s / LOOKS, self._look, average)
+            average.timer = later(average.deadline_s / LOOKS, self._renew_if_receiving, average)
         awaited = (key for key in self._waiting if key[1][:3] == average.tag[:3])
         senders = {key[0] for key in awaited if self._is_coming(key)}
-        # All their parcels count, as the awaited one may have to wait for its turn.
-        parcels = self._incoming.values() if senders else ()
-        now = sum(p.bytes_so_far for p in parcels if p.key[0] in senders and p.is_coming)
+        # All their messages count, as the awaited one may have to wait for its turn.
+        messages = self._incoming.values() if senders else ()
+        now = sum(p.bytes_so_far for p in messages if p.key[0] in senders and p.is_coming)
         before = average.bytes_so_far
         average.bytes_so_far = now
         if now not in (0, before):
@@ -324,7 +329,7 @@ class Mailbox(Generic[P]):
         """Return the error of a message that belongs to an earlier round."""
         return LinkFailed(f"worker {self._worker} has begun round {self._round_index}")
 
-    # ----------------------------------------------------------------------------------- peers
+    # ---------------------------------------------------------------------------------------- peers
 
     def peer_lost(self, worker: int) -> None:
         """See `Transport.peer_lost`."""
@@ -341,7 +346,7 @@ class Mailbox(Generic[P]):
         self._newest = {key: newest for key, newest in self._newest.items() if key[0] != worker}
 
     def peer_finished(self, worker: int) -> None:
-        """The worker has done its last round: it sends nothing more than what is on its way."""
+        """Note that a worker has done its last round, and starts no more transfers."""
         self._finished.add(worker)
         self._wake_left_behind(worker)
 

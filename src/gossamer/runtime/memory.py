@@ -1,4 +1,4 @@
-"""The memory that replicas take, worked out before any of it is taken."""
+"""Computes the memory that replicas need, to refuse a run that does not fit before allocating."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from gossamer.training.task import Task
 from gossamer.utils.units import format_bytes, format_count
 
 LARGE_BYTES = 1 << 30
-"""From here on a plan is worth a line, and a look at the activations."""
+"""The size from which a memory plan is shown, and includes an estimate of the activations."""
 
 _CGROUP = Path("/sys/fs/cgroup")
 
 
 @dataclass(frozen=True)
 class MemoryNeed:
-    """The memory needed in one place.
+    """The memory needed on one device, or on the host.
 
     Args:
-        place: "host memory", or a device.
+        location: "host memory", or a device.
         free: bytes that are free there; None where that is not known.
         sure: bytes by purpose, for the whole run.
-        rough: estimates of what comes and goes.
+        rough: estimated bytes of temporary allocations, by purpose.
     """
 
     location: str
@@ -45,12 +45,12 @@ class MemoryNeed:
 
     @property
     def total(self) -> int:
-        """Bytes, estimates included."""
+        """Return the bytes needed, including the estimates."""
         return sum(self.sure.values()) + sum(self.rough.values())
 
     @property
     def does_not_fit(self) -> bool:
-        """Return whether what is sure is more than there is."""
+        """Return whether the certain needs alone exceed the free memory."""
         return self.free is not None and sum(self.sure.values()) > self.free
 
     def __str__(self) -> str:
@@ -66,7 +66,7 @@ class MemoryPlan:
 
     Args:
         num_replicas, num_parameters: M and P.
-        needs: by place, the device's first.
+        needs: by location, the device's first.
     """
 
     num_replicas: int
@@ -75,15 +75,15 @@ class MemoryPlan:
 
     @property
     def is_large(self) -> bool:
-        """Return whether it is more than a little."""
+        """Return whether the total need is at least `LARGE_BYTES`."""
         return sum(needs.total for needs in self.needs) >= LARGE_BYTES
 
     def __str__(self) -> str:
-        """One line."""
-        places = "; ".join(map(str, self.needs))
+        """Return the plan in one line."""
+        locations = "; ".join(map(str, self.needs))
         tight = any(n.free is not None and n.total > n.free for n in self.needs)
         advice = "; this may be too much: raise train.accumulate" if tight else ""
-        return f"memory for {self._replicas}: {places}{advice}"
+        return f"memory for {self._replicas}: {locations}{advice}"
 
     @property
     def _replicas(self) -> str:
@@ -91,7 +91,7 @@ class MemoryPlan:
         return f"{number} of {format_count(self.num_parameters)} parameters"
 
     def check(self) -> Self:
-        """Return the plan. Raises `ConfigError` where it cannot be kept."""
+        """Return the plan. Raises `ConfigError` if it does not fit into the free memory."""
         for needs in self.needs:
             if needs.does_not_fit:
                 fewer = "lower train.workers, or " if self.num_replicas > 1 else ""
@@ -106,10 +106,10 @@ class MemoryPlan:
 
 
 class KeepsState(Protocol):
-    """A method."""
+    """The part of a method that a memory plan needs."""
 
     def init(self, replica: Replica) -> MethodState:
-        """Return its state before the first round."""
+        """Return the method's state before the first round."""
 
 
 def plan_memory(
@@ -122,13 +122,13 @@ def plan_memory(
     free: dict[str, int | None] | None = None,
     activations: Callable[[], int | None] = lambda: None,
 ) -> MemoryPlan:
-    """Return what replicas of a model take.
+    """Return the memory that replicas of a model need.
 
     Args:
         method: its state is kept for each replica.
-        free: what `free_bytes` gave before the model was built; by default, of now.
-        activations: bytes of a training step beside the parameters, None where not known; asked
-            for a large run only.
+        free: the result of `free_bytes` before the model was built; by default the current one.
+        activations: returns the bytes of a training step without the parameters, or None if
+            unknown; called only for a large run.
     """
     free = free or free_bytes(device)
     size = layout.numel * layout.dtype.itemsize
@@ -169,7 +169,7 @@ def _blank(layout: ParameterLayout) -> Replica:
 
 
 def _moments_per_value(training: Training) -> float:
-    """Return how many numbers the inner optimizer keeps for each parameter: it is tried out."""
+    """Return the number of values that the inner optimizer keeps per parameter, by a trial step."""
     side = 64
     layout = ParameterLayout((Slot("probe", (side, side), 0, torch.float32, decay=True),))
     parameters, gradient = torch.zeros(side**2, device="cpu"), torch.zeros(side**2, device="cpu")
@@ -182,9 +182,9 @@ def _moments_per_value(training: Training) -> float:
 
 
 def activation_bytes(task: Task, training: Training) -> int | None:
-    """Return what a training step keeps for its backward pass, from a pass without storage.
+    """Return the bytes that a training step saves for its backward pass.
 
-    None where the model cannot do one.
+    They are measured on the meta device; None if the model cannot run there.
     """
     storages: dict[int, tuple[Tensor, int]] = {}
 
@@ -200,7 +200,7 @@ def activation_bytes(task: Task, training: Training) -> int | None:
         part: Any = cut(moved(task.train_batch(0, 0), meta), training.accumulate)[0][0]
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
             task.loss(model, part)
-    except (RuntimeError, TypeError, ValueError, ConfigError):  # it looks at values
+    except (RuntimeError, TypeError, ValueError, ConfigError):  # the model reads values
         return None
     for parameter in model.parameters():
         storages.pop(parameter.untyped_storage()._cdata, None)
@@ -218,7 +218,7 @@ def free_bytes(device: torch.device) -> dict[str, int | None]:
 
 
 def free_host_bytes() -> int | None:
-    """Return what the machine has free, or this process's container where that is less."""
+    """Return the free memory of the host, or of this process's container if that is less."""
     free = [_number(Path("/proc/meminfo"), "MemAvailable:", 1024)]
     limit = _number(_CGROUP / "memory.max")
     used = _number(_CGROUP / "memory.current")
@@ -229,7 +229,7 @@ def free_host_bytes() -> int | None:
 
 
 def _number(file: Path, name: str = "", unit: int = 1) -> int | None:
-    """Return the number after `name` in a file of the system's; None where there is none."""
+    """Return the number after `name` in a system file; None if there is none."""
     try:
         words = file.read_text().split()
         return unit * int(words[words.index(name) + 1 if name else 0])

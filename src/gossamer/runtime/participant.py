@@ -1,6 +1,7 @@
-"""The life of one process in a run: it takes its place, gets a state, runs the method, and rejoins.
+"""A process's part in a run: it joins, gets a state, runs the method, and rejoins if evicted.
 
-The same code runs between machines and in the simulator. A world adds the connection to the
+The state comes from the seed, the process's own checkpoint or a donor, as the coordinator decides.
+The same code runs in a cluster and in the simulator. A runtime adds the connection to the
 coordinator, the transport and the training.
 """
 
@@ -24,12 +25,12 @@ class Stopped(Exception):
 
 
 class Participant(ABC):
-    """Base of workers and syncers in every world."""
+    """Base of workers and syncers in every runtime."""
 
     role: ClassVar[Role]
 
     peer_id: int  # among the run's workers, and syncers after them
-    incarnation: int  # counts the processes that have had this place
+    incarnation: int  # counts the processes that have had this peer id
     progress: Progress
     mixing = Mixing()  # after the last round
     _transport: ParticipantTransport
@@ -40,20 +41,20 @@ class Participant(ABC):
         self._view: View | None = None
         self._counts_anew = False  # the next view is taken, whatever its revision
         self._log = MemberLog(())
-        self._changed = asyncio.Event()  # there is a newer view, or this process was given up
+        self._changed = asyncio.Event()  # there is a newer view, or this process was evicted
         self._out_of_sync: OutOfSync | None = None
         self._in_method = False
         self._was_evicted = False  # once, in this run
 
-    # --------------------------------------------------------------------------- what differs
+    # --------------------------------------------------------------------------------- what differs
 
     @abstractmethod
     async def _join(self) -> None:
-        """Ask the coordinator for the place, set `incarnation`, and apply the first view."""
+        """Join the run at the coordinator, set `incarnation`, and apply the first view."""
 
     @abstractmethod
     async def _leave(self, error: OutOfSync) -> None:
-        """Give the place up, as this process is out of step with the others."""
+        """Leave the run, as this process is out of step with the others."""
 
     @abstractmethod
     async def _enter(self) -> MethodState | None:
@@ -61,9 +62,9 @@ class Participant(ABC):
 
     @abstractmethod
     async def _run_method(self, state: MethodState) -> None:
-        """Run the method to its end. Raises `OutOfSync` if this process was given up."""
+        """Run the method to its end. Raises `OutOfSync` if this process was evicted."""
 
-    def _at_news(self, view: View) -> None:
+    def _on_view(self, view: View) -> None:
         """React to a newer view."""
         return
 
@@ -79,10 +80,10 @@ class Participant(ABC):
         """Report an event."""
         return
 
-    # ----------------------------------------------------------------------------------- news
+    # ---------------------------------------------------------------------------------------- views
 
     def apply(self, view: View) -> None:
-        """Take over a view of the run, unless it is older than the present one."""
+        """Apply a view of the run, unless it is older than the current one."""
         is_older = self._view is not None and view.revision < self._view.revision
         if is_older and not self._counts_anew:
             return
@@ -90,7 +91,7 @@ class Participant(ABC):
         self._counts_anew = False
         self._peers.apply(view)
         self._log = view.log.member_log
-        self._at_news(view)
+        self._on_view(view)
         self._transport.notify()
         self._changed.set()
 
@@ -130,13 +131,13 @@ class Participant(ABC):
                 return entry
             await self._changed.wait()
 
-    async def _done_or_news(self, task: asyncio.Task[Any]) -> None:
+    async def _done_or_changed(self, task: asyncio.Task[Any]) -> None:
         """Wait until `task` is done or something has changed since `_changed` was cleared."""
         news = asyncio.create_task(self._changed.wait())
         await asyncio.wait([task, news], return_when=asyncio.FIRST_COMPLETED)
         news.cancel()
 
-    # ----------------------------------------------------------------------------------- life
+    # ------------------------------------------------------------------------------------------ run
 
     def end_after_round(self) -> bool:
         """Save and end at the next boundary, if ending now would lose completed rounds.
@@ -152,12 +153,12 @@ class Participant(ABC):
 
     def cause_of(self, error: BaseException) -> LeaveCause:
         """Return the cause that the coordinator is told if `take_part` ends with this error."""
-        if isinstance(error, Interrupted):  # it was dismissed
+        if isinstance(error, Interrupted):  # it was drained
             return "drained" if self._in_method else "stopped"
         return "non_finite" if isinstance(error, NonFiniteError) else "error"
 
     async def take_part(self) -> MethodState | None:
-        """Run the method to its end, joining again where this process was given up.
+        """Run the method to its end, joining again whenever this process is evicted.
 
         Returns its last state; None where the run was over before this process could take part.
         Raises `WorkerFaulty` as `check_sound` does.

@@ -1,9 +1,14 @@
-"""Tells a slow peer from one that is dead, hung or cut off, so that gossip waits for the first.
+"""Distinguishes slow peers from dead, hung or cut-off ones, so that gossip waits for slow ones.
 
 A worker that waits for a peer sends it a *query* four times in a deadline. The peer answers if it
 has made progress since the last one, and each answer extends the wait. A peer that is itself
 waiting for a third worker passes that one's answer on. An answer lists the workers that it has
 passed and is never sent to one of them, so workers that wait for each other in a circle time out.
+
+Gossip and `average_survivors` thus wait for a peer as long as it makes progress: the result does
+not depend on the deadline, and the slowest worker sets the pace. A dead, frozen or cut-off peer
+costs one deadline for each exchange until it is evicted, and one whose training hangs up to one and
+a half.
 
 The coordinator is not needed for this. Queries and answers depend on timing, and are in no ledger,
 trace or tape.
@@ -47,7 +52,7 @@ class Patience:
     Args:
         send: starts the transfer of a message.
         is_working: returns whether work is under way that `progress` does not count.
-        warn: takes a topic and a warning, and tells the user once of each topic.
+        warn: takes a topic and a warning, and warns the user once for each topic.
     """
 
     def __init__(
@@ -71,7 +76,7 @@ class Patience:
         self._awaited: Counter[int] = Counter()  # open blocks, by peer
         self._answers: dict[int, _Answer] = {}  # the newest of each awaited peer
         self._seen: dict[int, _Seen] = {}  # by peer: this worker's progress at its last query
-        self._answers_counted = 0  # as progress: they keep this worker's place, but are no work
+        self._answers_counted = 0  # as progress: they renew the lease, but are not work
 
     @contextmanager
     def waiting_for(self, peers: Sequence[int], round_index: int) -> Iterator[None]:
@@ -86,7 +91,7 @@ class Patience:
             nonlocal timer
             timer = loop.call_later(self._every_s, ask)
             for peer in peers:
-                self._tell(peer, round_index, _ASKS, ())
+                self._send_query(peer, round_index, _ASKS, ())
 
         timer = loop.call_later(self._every_s, ask)
         for peer in peers:
@@ -122,7 +127,7 @@ class Patience:
         now_s = asyncio.get_running_loop().time()
         if tag.phase == _ASKS:
             if (path := self._path_for(src, now_s)) is not None:
-                self._tell(src, tag.round_index, _ANSWERS, (self._worker, *path))
+                self._send_query(src, tag.round_index, _ANSWERS, (self._worker, *path))
         elif self.is_awaited(src) and payload.dtype is torch.int64 and payload.dim() == 1:
             # A step may take a deadline, and is noticed at the next query.
             until_s = now_s + self._deadline_s + self._every_s
@@ -131,7 +136,7 @@ class Patience:
             self._answers_counted += not self._progress.trainings
 
     def _path_for(self, asker: int, now_s: float) -> tuple[int, ...] | None:
-        """Return the workers through which this one gets on: none if by itself; None if not."""
+        """Return the awaited workers up to one with progress; () if this one has; else None."""
         progress = self._progress
         is_working = self._is_working()
         before = self._seen.get(asker, _Seen(-math.inf, -1))
@@ -140,12 +145,12 @@ class Patience:
         is_recent = not progress.is_waiting or now_s - before.at_s <= 2 * self._every_s
         if is_working or (is_recent and now.work != before.work):
             return ()
-        if progress.trainings:  # and that hangs
+        if progress.trainings:  # training without progress hangs
             return None
         paths = [a.path for a in self._answers.values() if a.until_s > now_s]
         return min((p for p in paths if asker not in p), key=len, default=None)
 
-    def _tell(self, peer: int, round_index: int, phase: int, path: tuple[int, ...]) -> None:
+    def _send_query(self, peer: int, round_index: int, phase: int, path: tuple[int, ...]) -> None:
         # With the asker's round: a peer that has left that round behind refuses the query.
         tag = Tag(QUERY, round_index, phase=phase, part=next(self._parts))
         payload = torch.tensor(path, dtype=torch.int64, device="cpu")

@@ -12,7 +12,7 @@ from gossamer.runtime.transport import Transport
 
 
 class ParticipantTransport(Transport, Protocol):
-    """The part of a transport that a participant controls, beside sending and receiving."""
+    """The part of a transport that a participant controls, besides sending and receiving."""
 
     def set_peer(self, worker: int, address: str) -> None:
         """Set the address at which a worker listens."""
@@ -34,7 +34,7 @@ class ParticipantTransport(Transport, Protocol):
 
 
 class Peers:
-    """Tells a transport what has changed in a view.
+    """Notifies a transport of the peers that have changed from one view to the next.
 
     Args:
         worker: this worker's own index.

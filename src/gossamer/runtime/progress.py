@@ -1,4 +1,8 @@
-"""The counts by which a process shows the coordinator that it gets on."""
+"""A process's activity and progress counters, which it reports to the coordinator.
+
+A worker keeps its lease as long as it makes progress within the deadline: steps, messages or moving
+bytes. Bytes do not count during training, as a worker whose training hangs continues to receive.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,9 @@ class Activity:
     """Tracks what a worker is doing, and how much of the round it has spent on that.
 
     Attributes:
-        trainings, waits: those under way.
+        trainings, waits: the numbers of training calls, and of waits for peers, under way.
         sent_to: workers that it has sent something to in this round.
-        last_sent_to: the same for the round before.
+        last_sent_to: workers that it sent something to in the previous round.
     """
 
     def __init__(self) -> None:
@@ -133,12 +137,12 @@ class Progress(Activity):
             self._letter_waits -= 1
 
     def count_letter_wait(self) -> None:
-        """Count such a wait as progress: it holds up no other worker, and so is no hang."""
+        """Count a timed wait for a letter as progress, since it holds up no other worker."""
         if self._letter_waits:
             self.count()
 
     def note_in_vain(self, src: int, tag: Tag, waited_s: float) -> None:
-        """Add the time for which a message of an average that is held up has not come."""
+        """Add the time that a stalled average has waited in vain for a peer's message."""
         self.in_vain_s[src, tag.phase] = self.in_vain_s.get((src, tag.phase), 0.0) + waited_s
 
     def of_failures(self) -> dict[str, Any]:

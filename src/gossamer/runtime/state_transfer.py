@@ -1,9 +1,9 @@
-"""The handover of a running worker's state to one that joins, over the network like all else.
+"""The transfer of a running worker's state to a joiner, by ordinary messages.
 
 The donor sends a header (what follows, counters), then the tensors in parts, and at last a digest.
 The joiner checks the header against its own model before it takes anything, and the digest before
-it goes on. Nothing is sent twice: state that equals the parameters at every boundary is made of
-them. `comm.manifest` says what is rounded.
+it continues. Nothing is sent twice: state that equals the parameters at every boundary is copied
+from them. `comm.manifest` says what is rounded.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ from gossamer.training.replica import Replica
 
 _START = Tag("start", 0)
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
-_AHEAD = 1  # parts that leave before the one in front of them has arrived
+_AHEAD = 1  # parts that are sent before the previous one has arrived
 _LARGEST_OTHER = 1 << 24  # values of a tensor that is larger than the model
 
 
 @dataclass(frozen=True)
 class Donation:
-    """A donor's state at a round boundary: a header, and parts with what reads each when due."""
+    """A donor's state at a round boundary: a header, and each part with its reader."""
 
     header: dict[str, Any]
     parts: Sequence[tuple[Part, Callable[[], Tensor]]]
@@ -59,7 +59,7 @@ Keep = Callable[[Sequence[Callable[[], Tensor]]], Sequence[Callable[[], Tensor]]
 
 
 def in_memory(parts: Sequence[Callable[[], Tensor]]) -> list[Callable[[], Tensor]]:
-    """Make all parts now; what reads each later."""
+    """Make all parts in memory now, and return a reader for each."""
     made = [make() for make in parts]
     return [partial(_same, part) for part in made]
 
@@ -76,11 +76,11 @@ def pack(
     rounded: Mapping[str, Writing] = MappingProxyType({}),
     keep: Keep = in_memory,
 ) -> Donation:
-    """The state of this moment, in copies.
+    """Return a copy of a worker's current state, for a joiner.
 
     Args:
         rounded: see `gossamer.methods.base.Method.rounded_for_joiners`.
-        keep: makes the parts, one after the other, and returns what reads each of them later.
+        keep: makes the parts, one after the other, and returns a reader for each.
     """
     named = _sent_of(replica, state)
     if moments == "donor":
@@ -108,11 +108,12 @@ def _sent_of(replica: Replica, state: MethodState) -> dict[str, Tensor]:
 
 
 async def donate(ctx: Context, joiner: int, tag: Tag, donation: Donation) -> bool:
-    """Send a donation; whether the joiner has all of it."""
+    """Send a donation, and return whether the joiner has received all of it."""
     head = _as_bytes(json.dumps(donation.header))
     if not await send_until_delivered(ctx, joiner, tag, head, CONTROL):
         return False
-    hasher, leaving = _Hasher(), deque[asyncio.Task[bool]]()
+    hasher = _Hasher()
+    leaving = deque[asyncio.Task[bool]]()
     async with ctx.task_group() as tasks:
         for number, (part, read) in enumerate(donation.parts, start=1):
             payload = await ctx.compute(read)
@@ -124,8 +125,8 @@ async def donate(ctx: Context, joiner: int, tag: Tag, donation: Donation) -> boo
                 return False
         if not all([await sending for sending in leaving]):
             return False
-    end, told = tag._replace(part=len(donation.parts) + 1), _as_bytes(hasher.digest() or "")
-    return await send_until_delivered(ctx, joiner, end, told, CONTROL)
+    end = tag._replace(part=len(donation.parts) + 1)
+    return await send_until_delivered(ctx, joiner, end, _as_bytes(hasher.digest() or ""), CONTROL)
 
 
 async def accept(
@@ -137,10 +138,10 @@ async def accept(
     *,
     patience_s: float | None = None,
 ) -> MethodState | None:
-    """Take a donation into `ctx.replica`; the state to go on from, or None where it did not come.
+    """Receive a donation into `ctx.replica`; return the method's state, or None if it is lost.
 
-    Each part goes to its places when it comes. After a donation that did not come whole the replica
-    must take another.
+    Each part is written to its tensors when it arrives, so after an incomplete donation the replica
+    must receive another.
 
     Args:
         blank: a state of the method's own type, as it is before the first round; its tensors say
@@ -153,20 +154,22 @@ async def accept(
     head = await recv_until_delivered(ctx, donor, tag, timeout=patience_s)
     if head is None:
         return None
-    replica, places = ctx.replica, _sent_of(ctx.replica, blank)
+    replica = ctx.replica
+    targets = _sent_of(replica, blank)
     header, items = _read_header(head, donor)
     check_model(header.get("model"), replica.model, f"worker {donor}")
     _check_counters(header, blank, donor, tag.round_index)
-    _check_items(items, places, donor, largest=max(replica.layout.numel, _LARGEST_OTHER))
+    _check_items(items, targets, donor, largest=max(replica.layout.numel, _LARGEST_OTHER))
     others = {
         item.name: replica.parameters.new_empty(item.shape, dtype=item.dtype)
         for item in items
-        if item.name not in places
+        if item.name not in targets
     }
     for item in items:
         if item.writing == "zero":
             await ctx.compute(others[item.name].zero_)
-    hasher, parts = _Hasher(), parts_of(items, replica.layout.numel)
+    hasher = _Hasher()
+    parts = parts_of(items, replica.layout.numel)
     for number, part in enumerate(parts, start=1):
         payload = await recv_until_delivered(ctx, donor, tag._replace(part=number))
         if payload is None:
@@ -175,7 +178,7 @@ async def accept(
             raise PayloadCorrupt(f"worker {donor} sent another {part.slices[0][0]} than it said")
         await ctx.compute(hasher.add, payload)
         try:
-            await ctx.compute(part.put, payload, places | others)
+            await ctx.compute(part.put, payload, targets | others)
         except EncodingError as error:
             raise PayloadCorrupt(f"worker {donor}: {error}") from None
     end = await recv_until_delivered(ctx, donor, tag._replace(part=len(parts) + 1))
@@ -193,7 +196,7 @@ async def accept(
         await ctx.compute(load, below("moments.", others), copy=False)
     tensors = state_tensors(blank) | below("state.", others)
     state = with_tensors(type(blank), tensors, header["state"])
-    if any(item.name in places and item.writing != "exact" for item in items):
+    if any(item.name in targets and item.writing != "exact" for item in items):
         state.note_rounded()
     return state
 
@@ -206,7 +209,7 @@ def _as_bytes(text: str) -> Tensor:
 def _read_header(head: Tensor, donor: int) -> tuple[dict[str, Any], list[Item]]:
     """Return the donor's header and the tensors in it.
 
-    Raises `PayloadCorrupt` where it is anything else.
+    Raises `PayloadCorrupt` if the payload is not such a header.
     """
     try:
         given = json.loads(bytes(head.tolist()))
@@ -232,23 +235,23 @@ def _check_counters(
 
 
 def _check_items(
-    items: Sequence[Item], places: Mapping[str, Tensor], donor: int, *, largest: int
+    items: Sequence[Item], targets: Mapping[str, Tensor], donor: int, *, largest: int
 ) -> None:
-    """Raise `PayloadCorrupt` where a header tells of another model than `places`."""
-    known = {i.name: i for i in items if i.name not in places or i.writing != "zero"}
-    for name, peer_id in places.items():
+    """Raise `PayloadCorrupt` if a header describes another model than `targets`."""
+    known = {i.name: i for i in items if i.name not in targets or i.writing != "zero"}
+    for name, target in targets.items():
         item = known.get(name)
-        if item is None or (item.shape, item.dtype) != (tuple(peer_id.shape), peer_id.dtype):
+        if item is None or (item.shape, item.dtype) != (tuple(target.shape), target.dtype):
             raise PayloadCorrupt(f"worker {donor} has another {name}: not of this model")
     if len(known) < len(items) or any(item.numel > largest for item in items):
         raise PayloadCorrupt(f"worker {donor} has a state that is larger than its model")
 
 
 def check_model(theirs: object, mine: Mapping[str, str], whose: str) -> None:
-    """Raise `ConfigError` where two models differ, which names the first difference.
+    """Raise `ConfigError` with the first difference, if two models differ.
 
     Args:
-        theirs, mine: what `Replica.model` is; an empty one of mine is not compared.
+        theirs, mine: values of `Replica.model`; nothing is compared if `mine` is empty.
         whose: "worker 2", or where else theirs comes from.
     """
     if not mine or theirs == mine:
@@ -266,9 +269,9 @@ def check_model(theirs: object, mine: Mapping[str, str], whose: str) -> None:
 async def share_start(ctx: Context, workers: Sequence[int]) -> None:
     """Give all `workers` of the first round the first one's parameters and buffers.
 
-    For models that are built by programs which Gossamer does not see. The first tells the others of
-    its model and the digest of its values, and sends these only to those who have others. Raises
-    `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
+    For models that are built by programs which Gossamer does not see. The first worker sends a
+    description of its model and a digest of its values, and the values only to workers whose own
+    differ. Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
     """
     replica, first = ctx.replica, workers[0]
     tensors = [t for t in (replica.parameters, replica.buffers, replica.counters) if t.numel()]
@@ -296,7 +299,7 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
 
 
 async def _give_start(ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor]) -> None:
-    """Tell a peer of the start, and send it where it is asked for."""
+    """Send a peer the header of the initial values, and the values if it asks for them."""
     if not await send_until_delivered(ctx, peer, _START, head, CONTROL):
         return
     answer = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
@@ -323,7 +326,7 @@ def _no_start(first: int) -> OutOfSync:
 
 
 def digest(tensors: Sequence[Tensor]) -> str | None:
-    """blake2b over all bits, 32 hex digits; None for tensors without storage."""
+    """Return the tensors' blake2b digest in 32 hex digits; None for tensors without storage."""
     hasher = _Hasher()
     for tensor in tensors:
         hasher.add(tensor)
@@ -331,14 +334,14 @@ def digest(tensors: Sequence[Tensor]) -> str | None:
 
 
 class _Hasher:
-    """The digest of tensors that come one by one."""
+    """Computes the digest of tensors that are added one by one."""
 
     def __init__(self) -> None:
         self._hasher = hashlib.blake2b(digest_size=16)
         self._known = True
 
     def add(self, tensor: Tensor) -> None:
-        """The next one."""
+        """Add a tensor to the digest."""
         if tensor.is_meta:
             self._known = False
             return
@@ -346,5 +349,5 @@ class _Hasher:
             self._hasher.update(to_host(block).view(torch.uint8).numpy().data)
 
     def digest(self) -> str | None:
-        """Return the digest of all so far; None where one was without storage."""
+        """Return the digest of the tensors added so far; None if one had no storage."""
         return self._hasher.hexdigest() if self._known else None

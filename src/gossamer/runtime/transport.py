@@ -1,11 +1,11 @@
-"""The message service between workers in every world: the semantics that methods rely on.
+"""The message service between workers in every runtime: the semantics that methods rely on.
 
 Rules that every transport keeps (`gossamer.testing` has the suite that checks them):
 
 - A message is known by (sender, tag). It is delivered once, whole and undamaged, or it fails at
   both ends. Its payload is never interpreted.
 - `send` returns at once. From then until delivery the payload belongs to the transfer.
-- Delivered means accepted: the receiver's process has the whole payload and has not given it up. A
+- Delivered means accepted: the receiver's process has the whole payload and still wants it. A
   receiver that timed out on a tag, or has begun a later round than the tag's, refuses the message,
   and the sender is told (`LinkFailed`).
 - `cancel` withdraws what the receiver has not yet taken: it will never take it afterwards.
@@ -14,8 +14,9 @@ Rules that every transport keeps (`gossamer.testing` has the suite that checks t
 - A peer known to be gone fails everything to and from it at once (`PeerLost`); what had been
   delivered before can still be taken.
 - A sender's message of a later round or step never overtakes one of an earlier that it has already
-  started. Who waits for what the sender has left behind (it has sent something later of the same
-  kind, or has ended) is told at once (`OutOfSync`). So is a wait for an earlier epoch (`PeerLost`).
+  started. A wait for a message that the sender has left behind (it has sent something later of the
+  same kind, or has ended) fails at once (`OutOfSync`). So does a wait for an earlier epoch
+  (`PeerLost`).
 - Floating-point values of `PAYLOAD` traffic that are NaN or infinity are refused
   (`PayloadCorrupt`). For what else differs between classes of traffic see `gossamer.comm.traffic`.
 """
@@ -37,10 +38,10 @@ class Transport(Outlet, Protocol):
         """Receive one message, in a tensor of the receiver's own; see `Context.recv`."""
 
     def begin_round(self, round_index: int) -> None:
-        """Forget what belongs to earlier rounds, and refuse what still comes of them."""
+        """Forget the messages of earlier rounds, and refuse those that still arrive."""
 
     def peer_lost(self, worker: int) -> None:
-        """The worker's process is known to be gone: fail what is waiting for it."""
+        """Fail all transfers and waits that involve a worker whose process is gone."""
 
     def peer_back(self, worker: int) -> None:
-        """The worker is back (perhaps elsewhere), with an empty mailbox."""
+        """Note that a worker is back with an empty mailbox, perhaps at another address."""

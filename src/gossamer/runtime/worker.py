@@ -1,4 +1,4 @@
-"""A worker in every world: it trains, gives its state to joiners, and takes one when it joins."""
+"""A worker in every runtime: it trains, sends its state to joiners, and gets one when it joins."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _TAKING_PART = ("running", "joining")
 
 
 class Worker(Participant):
-    """Base of workers in every world."""
+    """Base of workers in every runtime."""
 
     _cut_off: tuple[int, ...] = ()  # peers in the last warning
     role: ClassVar[Role] = "worker"
@@ -36,14 +36,14 @@ class Worker(Participant):
     drift: str | None = None  # after the last round: why its model has drifted alone, if it has
 
     _method: Method  # of the run
-    _moments: Moments  # that a joiner goes on with
+    _moments: Moments  # with which a joiner continues
     _replica: Replica
     _donor: Donor
     _ctx: WorkerContext | None = None
     _running: asyncio.Task[None] | None = None  # the method
     _took_donation = False
 
-    # --------------------------------------------------------------------------- what differs
+    # --------------------------------------------------------------------------------- what differs
 
     @abstractmethod
     def _new_context(self) -> WorkerContext:
@@ -65,12 +65,12 @@ class Worker(Participant):
         """React to a donor's state that has arrived."""
         return
 
-    # ----------------------------------------------------------------------------------- news
+    # ---------------------------------------------------------------------------------------- views
 
-    def _at_news(self, view: View) -> None:
+    def _on_view(self, view: View) -> None:
         changed = PeerLost("the members of the round have changed")
         self._transport.forsake(self._log.is_forsaken, changed)
-        self._donor.at_news(view)
+        self._donor.on_view(view)
 
     def _newly_cut_off(self, unreached: tuple[int, ...]) -> list[str]:
         """Return a warning for each worker that takes part, and can no longer be reached."""
@@ -89,7 +89,7 @@ class Worker(Participant):
         if self._running is not None:
             self._running.cancel()
 
-    # ----------------------------------------------------------------------------------- life
+    # ------------------------------------------------------------------------------------------ run
 
     async def _enter(self) -> MethodState | None:
         self._ctx = self._new_context()
@@ -127,7 +127,7 @@ class Worker(Participant):
         await self._settle()
 
     async def _run_as_member(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do work with the others. Raises `OutOfSync` as soon as they give this worker up."""
+        """Run work that involves the other workers. Raises `OutOfSync` on an eviction."""
         self._running = asyncio.create_task(work, name="method")
         try:
             await self._running
@@ -151,7 +151,7 @@ class Worker(Participant):
         """Return whether this worker ends in order at this boundary, before the run's end."""
         assert self._ctx is not None
         index, view = state.rounds_completed, self._newest_view()
-        # The rounds that it lacks would be trained alone. When the run goes on, it takes a state.
+        # The rounds that it lacks would be trained alone. In a resumed run it gets a state.
         is_left_behind = (
             self.peer_id in view.leaving
             and view.running_workers() == (self.peer_id,)
@@ -161,14 +161,14 @@ class Worker(Participant):
         return is_due and index < self._ctx.num_rounds
 
     async def _end_in_order(self, state: MethodState) -> Interrupted:
-        """Finish sending, and return the error with which a dismissed worker ends."""
+        """Finish sending, and return the error with which a drained worker ends."""
         await self._settle()
         return Interrupted(f"ended in order after {state.rounds_completed} rounds")
 
     async def _at_boundary(self, ctx: Context, state: MethodState) -> None:
         """Send the state between two rounds to joiners.
 
-        Raises `OutOfSync` if the others have given this worker up.
+        Raises `OutOfSync` if this worker was evicted.
         """
         if self._out_of_sync is not None:
             raise self._out_of_sync
@@ -176,7 +176,7 @@ class Worker(Participant):
             raise OutOfSync(f"worker {self.peer_id} was given up by the others")
         await self._donor.at_boundary(ctx, state, self._newest_view)
 
-    # -------------------------------------------------------------------------------- joining
+    # -------------------------------------------------------------------------------------- joining
 
     async def _take_donation(self, entry: Entry) -> MethodState | None:
         """Return a donor's state; None if the coordinator has to decide again."""
@@ -218,7 +218,7 @@ class Worker(Participant):
         try:
             while not task.done() and self._holds(entry):
                 self._changed.clear()
-                await self._done_or_news(task)
+                await self._done_or_changed(task)
             return task.result() if task.done() else None
         finally:
             task.cancel()

@@ -1,7 +1,8 @@
 """The base of worker and syncer processes: a transport, and a connection to the coordinator.
 
-A process asks which run there is, listens, and takes part in it (`members.participant`). Meanwhile
-it follows the coordinator's views, and reports.
+A process asks which run there is, listens, and takes part in it (`gossamer.runtime.participant`).
+Meanwhile it follows the coordinator's views, and reports several times in each deadline. Network,
+control and method code share one asyncio loop; training runs in a thread.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Process(Participant):
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
     _tape: Tape | None = None  # in that folder
-    _entered: Entry  # its way into the run, the newest
+    _entered: Entry  # the coordinator's newest decision on how it gets its state
     progress: ProcessProgress
     _transport: GrpcTransport
 
@@ -96,26 +97,26 @@ class Process(Participant):
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
 
-    # --------------------------------------------------------------------------- what differs
+    # --------------------------------------------------------------------------------- what differs
 
     @abstractmethod
     def _take_peer_id(self, status: Status) -> None:
-        """Set `place` and what depends on it, in the run that the coordinator has."""
+        """Set `peer_id` and what depends on it, for the coordinator's run."""
 
     @abstractmethod
     def _offer(self) -> Offer:
-        """Return the checkpoints that this process can go on from.
+        """Return the checkpoints that this process can resume from.
 
         Runs in the thread, as it reads all of them to leave out damaged ones.
         """
 
-    def _goes_on_alone(self) -> bool:
+    def _works_without_coordinator(self) -> bool:
         """Return whether this process can work without the coordinator, as a running method can."""
         return self._in_method
 
     @abstractmethod
     async def _report(self) -> None:
-        """Report to the coordinator how far this process is, for ever."""
+        """Report this process's progress to the coordinator, until cancelled."""
 
     @abstractmethod
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
@@ -133,7 +134,7 @@ class Process(Participant):
         """Close the connections to the others."""
         await self._transport.close(0.0)
 
-    # -------------------------------------------------------------------------- start and end
+    # -------------------------------------------------------------------------------- start and end
 
     async def run(self) -> dict[str, Any]:
         """Take part until the end, and return the summary.
@@ -172,7 +173,7 @@ class Process(Participant):
             await self._open(stack)
             stack.push_async_callback(self._close)
             await self._join()
-            self.summary = summary = await self._live()
+            self.summary = summary = await self._run_tasks()
             if failure := summary.get("failure"):
                 raise RunFailed(failure)
             return summary
@@ -183,7 +184,7 @@ class Process(Participant):
         self._end_training()
 
     def hangs(self) -> bool:
-        """Return whether its training outlasts its end by a deadline, or at all if given up."""
+        """Return whether training is still running after a wait of a deadline (none if evicted)."""
         patience_s = (
             0.0 if self._was_evicted and not self._in_method else self.job.settings.deadline_s
         )
@@ -193,16 +194,16 @@ class Process(Participant):
         if self._trainer is not None:
             self._trainer.stopping = True
 
-    async def _live(self) -> dict[str, Any]:
+    async def _run_tasks(self) -> dict[str, Any]:
         main = asyncio.create_task(self.take_part(), name="main")
         tasks = [
             main,
             asyncio.create_task(self._watch(), name="watch"),
             asyncio.create_task(self._report(), name="report"),
-            asyncio.create_task(self._mind_reach(), name="reach"),
+            asyncio.create_task(self._watch_waits(), name="reach"),
             asyncio.create_task(self._warn_of_expiry(), name="expiry"),
             asyncio.create_task(self._copier.watch(), name="copies"),
-            asyncio.create_task(self._mind_own_work(), name="own work"),
+            asyncio.create_task(self._watch_own_work(), name="own work"),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -212,11 +213,11 @@ class Process(Participant):
             if state is None:
                 raise self._too_late()
             summary = await self._in_thread("writing its results", self._finish, state)
-            await self._tell_finished(summary.get("failure") or "")
+            await self._report_finished(summary.get("failure") or "")
             return summary
         except asyncio.CancelledError as cancelled:
             main.cancel()
-            await asyncio.wait([main])  # with its end the method's transfers are given up
+            await asyncio.wait([main])  # with its end the method's transfers are cancelled
             failure = str(cancelled)  # in a training loop of the user's own
             with suppress(OutOfSync):
                 if failure:
@@ -226,8 +227,8 @@ class Process(Participant):
             raise
         except OtherRun:  # whose coordinator knows nothing of this process
             raise
-        except BaseException as error:  # a dismissal, divergence, a full disk, the user's own code
-            if not main.done():  # it would hear that it was given up, and join again
+        except BaseException as error:  # a drain, divergence, a full disk, the user's own code
+            if not main.done():  # it would learn of its eviction, and join again
                 self.stop()
                 main.cancel()
             with suppress(OutOfSync):
@@ -238,12 +239,13 @@ class Process(Participant):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _tell_finished(self, failure: str) -> None:
+    async def _report_finished(self, failure: str) -> None:
         """Tell the coordinator that this process has finished; wait a while for one that restarts.
 
-        It would take this process for lost, and wait for it with all who join.
+        Otherwise the coordinator would consider this process lost, and keep all joiners waiting for
+        it.
         """
-        tell = partial(
+        leave = partial(
             self._client.leave,
             "finished",
             self.finished,
@@ -252,14 +254,14 @@ class Process(Participant):
             mixing=self.mixing,
         )
         try:
-            if await tell() or self._newest_view().phase == "ended":  # before this process
+            if await leave() or self._newest_view().phase == "ended":  # before this process
                 return
             self._client.check_reach()
             self._warn(
                 f"this {self.role} has finished, and its results are written; it waits up to "
                 f"{RESTART_S:g} s for the coordinator, to say so"
             )
-            await tell(timeout_s=RESTART_S)
+            await leave(timeout_s=RESTART_S)
         except TooLate:
             supersede_results(self.root, self.job.result, self._copies)
             raise
@@ -288,7 +290,7 @@ class Process(Participant):
         )
 
     def _left_alone(self) -> RunFailed:
-        """Return the error of a process that was given up, and that nobody is left to join.
+        """Return the error of an evicted process whose peers have all ended.
 
         The others may have finished, which a coordinator without its store does not know.
         """
@@ -300,17 +302,18 @@ class Process(Participant):
         )
 
     async def _open(self, stack: AsyncExitStack) -> None:
-        """Find out which run this is, and listen; `stack` ends what is needed until the end."""
-        status, line = await self._client.status(), self._link
+        """Ask the coordinator for the run, and start listening; `stack` takes the clean-up."""
+        status = await self._client.status()
+        link = self._link
         self.run_id = status.run_id
         self._take_peer_id(status)
         self._transport = GrpcTransport(
             self.peer_id,
             status.run_id,
-            listen=line.listen,
-            credentials=line.credentials,
-            rate=line.rate,
-            delay_s=line.delay_s,
+            listen=link.listen,
+            credentials=link.credentials,
+            rate=link.rate,
+            delay_s=link.delay_s,
             limits=self._limits(),
             num_workers=self.job.training.workers,
             num_syncers=self.job.method.num_syncers,
@@ -321,7 +324,7 @@ class Process(Participant):
         )
         self._address = await self._transport.start()
 
-    def _settle_at(self, home: Home, name: str, *, stem: str) -> Path:
+    def _use_folder(self, home: Home, name: str, *, stem: str) -> Path:
         """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
         own = home.below(name, run_id=self.run_id)
         self.root = own.folder
@@ -342,11 +345,13 @@ class Process(Participant):
         In an average, enough chunks of each peer may wait here to keep the links busy. Letters wait
         until they are read.
         """
-        size, workers = self._replica.parameters.nbytes, self.job.training.workers
+        size = self._replica.parameters.nbytes
+        workers = self.job.training.workers
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
         has_letters = self.job.method.num_syncers > 0
         largest = 2 * size if has_letters else size  # syncers send values with their momentum
-        method, planned = self.job.method, workers + self.job.method.num_syncers
+        method = self.job.method
+        planned = workers + method.num_syncers
         return Limits(
             payload_max=max(largest, SMALL_PAYLOAD_BYTES),
             keepalive=self.job.settings.keepalive_s,
@@ -354,7 +359,7 @@ class Process(Participant):
             connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
         )
 
-    # ---------------------------------------------------------------------------- coordinator
+    # ---------------------------------------------------------------------------------- coordinator
 
     def apply(self, view: View) -> None:
         self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
@@ -394,10 +399,10 @@ class Process(Participant):
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:
-        """Record the method's course of events in this context, if this process has a folder.
+        """Record the method's events in this context on a tape, if this process has a folder.
 
         Args:
-            about: more about the state that the method goes on from, for a replay.
+            about: more about the state that the method starts from, for a replay.
         """
         if self.root is None or not self.job.tape:
             return nullcontext()
@@ -444,20 +449,22 @@ class Process(Participant):
             await self._on_evicted(error, incarnation)
 
     async def _on_evicted(self, error: OutOfSync, incarnation: int) -> None:
-        """Note that the others have given this process up; it may be told so many times."""
+        """Handle an eviction, which the coordinator may report many times."""
         self.on_evicted(error, incarnation)
         await asyncio.sleep(self._report_every_s)
 
-    async def _mind_reach(self) -> None:
+    async def _watch_waits(self) -> None:
         """Log what this process waits for, and end it if it waits in vain.
 
         Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
         """
-        notes, loop = Notes(self.job.settings.deadline_s), asyncio.get_running_loop()
-        waits, had_company_s = WaitLog(self.role, self.job.settings.deadline_s), loop.time()
+        loop = asyncio.get_running_loop()
+        notes = Notes(self.job.settings.deadline_s)
+        waits = WaitLog(self.role, self.job.settings.deadline_s)
+        had_company_s = loop.time()
         while True:
             await asyncio.sleep(self._report_every_s)
-            if not self._goes_on_alone():
+            if not self._works_without_coordinator():
                 self._client.check_reach()
             view = self._newest_view()
             if self._in_method or not self._was_evicted or view.phase != "gathering":
@@ -470,21 +477,22 @@ class Process(Participant):
                 raise Interrupted("stopped in order")
             if note := notes.due("" if self._in_method else view.note, loop.time()):
                 _log.warning("this %s waits: %s", self.role, note)
-            awaited, progress = self._transport.inbox.awaited, self.progress
+            awaited = self._transport.inbox.awaited
+            progress = self.progress
             position = (progress.round_started, progress.samples) if progress.is_waiting else None
             peers = [peer for peer in view.peers if peer.worker in awaited]
             for line in waits.due(peers, position, loop.time()):
                 _log.warning("%s", line)
 
-    async def _mind_own_work(self) -> None:
-        """Warn of each own work that hangs, as the coordinator may be away or go on waiting."""
+    async def _watch_own_work(self) -> None:
+        """Warn of each stall in Gossamer's own work, as the coordinator may be away or wait on."""
         deadline_s = self.job.settings.deadline_s
-        told = None
+        reported = None
         while True:
             await asyncio.sleep(self._report_every_s)
             work = self.progress.stalled(deadline_s)
-            if work is not None and work != told:
-                told = work
+            if work is not None and work != reported:
+                reported = work
                 print_stacks()
                 self._warn(
                     f"this {self.role} has made no progress for {deadline_s:g} s in "
@@ -493,15 +501,16 @@ class Process(Participant):
                 )
 
     async def _warn_of_expiry(self) -> None:
-        """Warn when this process's certificate or the authority's comes near its end, for ever."""
-        notes, credentials = ExpiryNotes(), self._link.credentials
+        """Warn when this process's certificate or the authority's is about to expire."""
+        notes = ExpiryNotes()
+        credentials = self._link.credentials
         while True:
             for message in notes.due({} if credentials is None else credentials.ends):
                 self._warn(message)
             await asyncio.sleep(self._report_every_s)
 
     async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:
-        """Do work of unknown length in the thread; the others wait for as long as it advances."""
+        """Run work of unknown length in the thread; peers wait for as long as it advances."""
         counted = partial(self.progress.run, what, work, *args)
         return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
 
@@ -568,6 +577,6 @@ class Process(Participant):
             present_syncers=lambda: self._newest_view().running_syncers(),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
-            beside=self._compute_in_thread if self._is_large else None,
+            in_thread=self._compute_in_thread if self._is_large else None,
             endpoint_copies=True,
         )

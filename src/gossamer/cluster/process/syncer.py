@@ -32,11 +32,11 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
 from gossamer.utils.run_files import syncer_folder
 
-TELL_EVERY_S = 1.0  # the shortest time between two events with its totals
+EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
 
 
 class SyncerProcess(Process):
-    """A syncer from joining to the end.
+    """One syncer process, from joining to the end.
 
     Args:
         job: what is run; must equal the coordinator's.
@@ -70,7 +70,7 @@ class SyncerProcess(Process):
         self.index = index
         self._home = Home(folder)
         self.peer_id = job.training.workers + index
-        self._told_s = -math.inf
+        self._last_event_s = -math.inf
 
     def stop(self) -> None:
         """End soon, after an event with the totals so far, which a resumed run adds up."""
@@ -80,17 +80,17 @@ class SyncerProcess(Process):
 
     def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name
-        root = self._settle_at(self._home, name, stem=SyncerCheckpoints.stem)
+        root = self._use_folder(self._home, name, stem=SyncerCheckpoints.stem)
         self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
 
     def _offer(self) -> Offer:
         self._checkpoints.sweep()
         return self._checkpoints.offer()
 
-    def _goes_on_alone(self) -> bool:
+    def _works_without_coordinator(self) -> bool:
         """Return whether letters still arrive. If none do, the workers may have ended."""
         quiet_s = time.monotonic() - self._transport.mailbox.arrived_at_s
-        return super()._goes_on_alone() and quiet_s < client.AWAY_PATIENCE_S
+        return super()._works_without_coordinator() and quiet_s < client.AWAY_PATIENCE_S
 
     async def _report(self) -> None:
         """Report to the coordinator; waiting for letters counts as progress."""
@@ -136,7 +136,7 @@ class SyncerProcess(Process):
         return state
 
     async def _run_method(self, state: MethodState) -> None:
-        """Merge until the workers have ended. Raises `OutOfSync` if this syncer was given up."""
+        """Merge until the workers have ended. Raises `OutOfSync` if this syncer was evicted."""
         settle(state, self._replica)
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
@@ -152,7 +152,7 @@ class SyncerProcess(Process):
                     raise self._out_of_sync
                 if self._newest_view().phase == "ended":
                     return
-                await self._done_or_news(method)
+                await self._done_or_changed(method)
             method.result()
             raise RunFailed(f"the syncer of {self.job.method.name} has ended by itself")
         finally:
@@ -168,8 +168,8 @@ class SyncerProcess(Process):
         """Save a merge before its result is sent."""
         number = await self._save(state)
         self.progress.counter += 1
-        if time.monotonic() - self._told_s >= TELL_EVERY_S:
-            self._told_s = time.monotonic()
+        if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
+            self._last_event_s = time.monotonic()
             self._events("merged", {"merge": number, **self.totals()})
 
     def totals(self) -> dict[str, Any]:
@@ -182,7 +182,7 @@ class SyncerProcess(Process):
         }
 
     def _finish(self, state: MethodState) -> dict[str, Any]:
-        """Write its figures to its folder, and return them."""
+        """Write the syncer's summary to its folder, and return it."""
         summary = {
             "schema_version": 1,
             "syncer": self.index,
@@ -198,7 +198,7 @@ class SyncerProcess(Process):
 
     @property
     def name(self) -> str:
-        """Return its name, as its certificate has it."""
+        """Return the syncer's name, as in its certificate."""
         return peer_name(self.peer_id, self.job.training.workers)
 
 

@@ -1,4 +1,10 @@
-"""Training in a thread beside the network's loop, and what a process counts of its work."""
+"""Training in a thread, so that communication overlaps with it, and a process's progress.
+
+Gossamer's own copying, arithmetic, saving and loading have no time limit. Each PyTorch call and
+each block of a file in such work is a heartbeat (`gossamer.utils.heartbeat`) and counts as
+progress, so large tensors are handled in pieces. A process warns of work that has stood still for a
+deadline; the coordinator evicts it after 600 s without a heartbeat.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +37,7 @@ from gossamer.utils.host_memory import return_unused_memory
 
 R = TypeVar("R")
 
-NAP_S = 0.25  # a paced step notices so soon that it shall stop
+NAP_S = 0.25  # a paced step notices a stop request within this time
 MOMENT_S = 0.25  # own work that ends sooner is not reported
 LARGE_MODEL_BYTES = 64 * 2**20
 
@@ -44,7 +50,7 @@ def print_stacks() -> None:
 
 
 class _BeatAfterCalls(TorchFunctionMode):
-    """Makes a heartbeat of each PyTorch call of this thread."""
+    """Emits a heartbeat after each PyTorch call of this thread."""
 
     def __torch_function__(
         self,
@@ -78,7 +84,7 @@ class ProcessProgress(Progress):
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
-    busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with their last moment
+    busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
 
     @contextmanager
@@ -150,7 +156,7 @@ class ProcessProgress(Progress):
         return super().is_waiting and self.busy_with() is None
 
     def start_clock(self) -> None:
-        """Start the clock: what came before the worker had a state counts for nothing."""
+        """Start the clock; the time before the worker had a state is not counted."""
         if self.began_s is None:
             self.began_s = time.monotonic()
 
@@ -167,7 +173,7 @@ class ProcessProgress(Progress):
         return max(0.0, self.elapsed_s() - self.train_s())
 
     def utilization(self) -> float:
-        """Training time over elapsed time."""
+        """Return the training time as a share of the elapsed time."""
         return min(1.0, self.train_s() / max(self.elapsed_s(), 1e-9))
 
     def totals(self) -> dict[str, Any]:
@@ -189,7 +195,7 @@ class ThreadTrainer:
 
     Args:
         thread: where the numerics run.
-        step_time_s: the least time that an inner step shall take, to play a larger model.
+        step_time_s: the least time that an inner step takes, to emulate a larger model.
     """
 
     def __init__(
@@ -230,30 +236,31 @@ class ThreadTrainer:
     def learning_rate(self) -> float:
         return self._own_steps.learning_rate(self._replica)
 
-    async def _beside(self, work: Callable[[], R]) -> R:
-        """Run numerics beside the event loop."""
-        loop, aside = asyncio.get_running_loop(), self._sideline.work(work)
+    async def _in_thread(self, work: Callable[[], R]) -> R:
+        """Run numerics in the training thread."""
+        loop = asyncio.get_running_loop()
+        on_sideline = self._sideline.work(work)
 
         def noted() -> R:
             self.idle.clear()
             try:
-                return aside()
+                return on_sideline()
             finally:
                 self.idle.set()
 
         return await loop.run_in_executor(self._thread, noted)
 
     async def _timed(self, work: Callable[[], R]) -> R:
-        """Run numerics beside the event loop, and count their time as training."""
+        """Run numerics in the training thread, and count their time as training."""
         started = self._progress.trains_since_ns = time.monotonic_ns()
         try:
-            return await self._beside(work)
+            return await self._in_thread(work)
         finally:
             self._progress.train_ns += time.monotonic_ns() - started
             self._progress.trains_since_ns = None
 
     def _pacer(self) -> Callable[[], None]:
-        """Return what the training thread calls after each step."""
+        """Return the callback after each step, which counts progress, paces and stops training."""
         due = time.monotonic()
 
         def step() -> None:
@@ -276,7 +283,7 @@ class ThreadTrainer:
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
         if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # vectors of it are needed now
-            await self._beside(return_unused_memory)
+            await self._in_thread(return_unused_memory)
         return report
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
@@ -294,7 +301,7 @@ class ThreadTrainer:
     ) -> tuple[list[Tensor], TrainReport]:
         engine = self._own_steps
         engine.check_points(points, num_batches)
-        held = [point.clone() for point in points]  # other tasks go on while the thread works
+        held = [point.clone() for point in points]  # other tasks run while the thread works
         pacer = self._pacer()
         return await self._timed(
             lambda: engine.gradients(self._replica, held, num_batches, on_step=pacer)
@@ -302,6 +309,6 @@ class ThreadTrainer:
 
     async def predict(self) -> Tensor:
         replica = self._replica
-        return await self._beside(
+        return await self._in_thread(
             lambda: self._engine.predict(replica.parameters, replica.buffers, replica.counters)
         )

@@ -1,4 +1,4 @@
-"""Decides when a process says in its own log which peer it waits for."""
+"""Decides when a process logs which peer it is waiting for."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossamer.membership.protocol import Busy, Peer
 
 
 class WaitLog:
-    """Tells once of each work that a peer is busy with, and once of each peer that is slow.
+    """Yields one log line for each work that a peer is busy with, and one for each slow peer.
 
     Args:
         role: of this process.
@@ -18,7 +18,7 @@ class WaitLog:
     def __init__(self, role: str, deadline_s: float) -> None:
         self._role = role
         self._after_s = deadline_s * 3 / 4  # it is asked at least eight times in a deadline
-        self._told: set[tuple[int, int, Busy | None]] = set()  # membership tests only
+        self._logged: set[tuple[int, int, Busy | None]] = set()  # membership tests only
         self._position: Hashable = None
         self._since_s: dict[int, float] = {}  # by awaited peer
 
@@ -27,7 +27,7 @@ class WaitLog:
 
         Args:
             awaited: peers of which a message is awaited.
-            position: changes when this process gets on; None while it trains.
+            position: changes when this process makes progress; None while it trains.
         """
         before = self._since_s if position is not None and position == self._position else {}
         self._since_s = {peer.worker: before.get(peer.worker, now_s) for peer in awaited}
@@ -41,7 +41,7 @@ class WaitLog:
                 why = f"has sent nothing for {waited_s:.3g} s; it may be slow, or in its first step"
             else:
                 continue
-            if (work := (peer.worker, peer.incarnation, peer.busy)) not in self._told:
-                self._told.add(work)
+            if (work := (peer.worker, peer.incarnation, peer.busy)) not in self._logged:
+                self._logged.add(work)
                 lines.append(f"this {self._role} waits for {peer.role} {peer.worker}, which {why}")
         return lines

@@ -1,4 +1,13 @@
-"""A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary."""
+"""A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary.
+
+On a signal, a worker with unsaved rounds completes its round and saves it, which needs no
+coordinator. A learner of a large model writes a copy of its state while it trains the next round,
+if memory and the disk's speed allow it.
+
+Programs with `gossamer.join` have no launcher to average their models, so unless
+`Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
+tape. A worker that returns after another has finished saves no model.
+"""
 
 from __future__ import annotations
 
@@ -72,18 +81,18 @@ class WorkerProcess(Process, Worker):
     ) -> None:
         Process.__init__(self, job, link, self._on_event)
         self._home = None if folder is None else Home.of(folder)
-        self._wanted = worker
-        self._kept = 0
+        self._requested_index = worker
+        self._reserved_index = 0
         self._digests = digests
         self._listener = events
         self._keeps_journal = journal
         self._journal: Journal | None = None
         self._method = job.method
         self._moments = job.moments
-        self._told_equal_work = False
-        self._equal_works = 0.0, 0.0  # records of it until each of the last two boundaries
-        self._unsaved_since_s = math.inf  # when the first of the checkpoints failed that are due
-        self._moments_of: int | None = None  # rounds of its checkpoint that it had moments from
+        self._warned_of_equal_work = False
+        self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
+        self._unsaved_since_s = math.inf  # the first of the consecutive failed checkpoints
+        self._moments_of: int | None = None  # round of the checkpoint that gave its moments
         self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
         self._saved_round = 0  # of the checkpoint that it has last written or loaded
         self._write_s = 0.0  # how long the last checkpoint took
@@ -91,10 +100,10 @@ class WorkerProcess(Process, Worker):
 
     @property
     def worker(self) -> int:
-        """Return its index."""
+        """Return this worker's index."""
         return self.peer_id
 
-    # ------------------------------------------------------------------------------ start and end
+    # -------------------------------------------------------------------------------- start and end
 
     @property
     def _is_unsaved(self) -> bool:
@@ -105,7 +114,8 @@ class WorkerProcess(Process, Worker):
 
     def end_after_round(self) -> bool:
         if self._is_unsaved and not self._saves_and_ends:
-            self._saves_and_ends, completed = True, self.progress.rounds_completed
+            self._saves_and_ends = True
+            completed = self.progress.rounds_completed
             again = " (again: at once)" if isinstance(self.job, Job) else ""
             self._warn(f"round {completed} is not saved: ending after this round{again}")
         return self._saves_and_ends
@@ -117,29 +127,31 @@ class WorkerProcess(Process, Worker):
         await self._transport.close(0.0 if self.stopped else CLOSE_GRACE_S)
 
     async def _open(self, stack: AsyncExitStack) -> None:
-        if self._wanted is None:
-            # Others may ask for a place before this process has joined.
-            line = self._link
-            peer_id, holder = await reserve_index(
-                self._client, listen=line.listen, advertise=line.advertise
+        if self._requested_index is None:
+            # Others may ask for an index before this process has joined.
+            link = self._link
+            reservation, holder = await reserve_index(
+                self._client, listen=link.listen, advertise=link.advertise
             )
-            self._kept = peer_id.worker
+            self._reserved_index = reservation.worker
             stack.enter_context(holder)
-            free_port(holder, line.listen)
+            free_port(holder, link.listen)
         await super()._open(stack)
 
     def _take_peer_id(self, status: Status) -> None:
-        """Take the place wanted, or the one reserved."""
-        self.peer_id = self._kept if self._wanted is None else self._wanted
+        """Take the requested index, or else the reserved one."""
+        self.peer_id = (
+            self._reserved_index if self._requested_index is None else self._requested_index
+        )
         self.index = self._replica.worker = self.peer_id
         self._others_train = status.phase == "running"
         if self._home is not None:
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
-            root = self._settle_at(self._home, name, stem=stem)
+            root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
             if self._keeps_journal:
                 self._journal = Journal(root, self._about_run(), self._warn)
-        self._donor = Donor(self.peer_id, self._pack_aside, self._reassign)
+        self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
 
     def _about_run(self) -> dict[str, Any]:
         return {
@@ -175,7 +187,7 @@ class WorkerProcess(Process, Worker):
             self._checkpoints.generation = entry.generation
         return entry
 
-    # --------------------------------------------------------------------------------- coordinator
+    # ---------------------------------------------------------------------------------- coordinator
 
     async def _report(self) -> None:
         """Report at each boundary, as the members of later rounds depend on it, and in between."""
@@ -186,12 +198,13 @@ class WorkerProcess(Process, Worker):
                 async with asyncio.timeout(self._report_every_s):
                     await progress.report_now.wait()
             progress.report_now.clear()
-            self._tell_cut_off()
+            self._warn_of_cut_off()
             is_held_up = progress.repeats and self._transport.unreached  # not by a slow peer
             if self._saves_and_ends and is_held_up and not self._client.connected:
                 self.stop()  # a peer has ended first, and only the coordinator could leave it out
                 raise Interrupted("stopped without saving, as a peer and the coordinator are gone")
-            counters, busy = self._transport.counters, progress.busy_with()
+            counters = self._transport.counters
+            busy = progress.busy_with()
             if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
                 progress.count_letter_wait()
@@ -214,7 +227,7 @@ class WorkerProcess(Process, Worker):
             )
             await self._send(standing)
 
-    def _tell_cut_off(self) -> None:
+    def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""
         alone = (
             ". The coordinator is out of reach too: this worker goes on when they are back; if the "
@@ -230,7 +243,7 @@ class WorkerProcess(Process, Worker):
     async def _reassign(self, entry: Entry, reason: str) -> None:
         self.apply(await self._client.reassign(entry.worker, entry.attempt, reason))
 
-    # --------------------------------------------------------------------------------------- life
+    # ------------------------------------------------------------------------------------------ run
 
     async def _run_method(self, state: MethodState) -> None:
         self.progress.start_clock()
@@ -238,7 +251,7 @@ class WorkerProcess(Process, Worker):
         assert self._ctx is not None
         ends_with_average = not isinstance(self.job, Job) and not self._method.workers_agree
         average = self._saved_average(state) if ends_with_average else None
-        if self.root is not None and average is None:  # the run had ended, and goes on
+        if self.root is not None and average is None:  # the run had ended, and is extended
             (self.root / FINAL).unlink(missing_ok=True)
         with self._taped(self._ctx, moments_of=self._moments_of):
             try:
@@ -252,7 +265,7 @@ class WorkerProcess(Process, Worker):
             await self._settle()
 
     async def _average_models(self) -> None:
-        """Replace this worker's model by the mean of all: its user has no other to go on with.
+        """Replace this worker's model by the mean of all, as its user's program continues with it.
 
         The checkpoints keep the worker's own values, from which a longer run continues.
         Raises `TooLate` if the others have finished without this worker.
@@ -263,7 +276,8 @@ class WorkerProcess(Process, Worker):
             raise self._out_of_sync
         self._check_none_finished()
         ctx.end_method()
-        last, has_drifted = ctx.planned_round(ctx.num_rounds), bool(self.drift)
+        last = ctx.planned_round(ctx.num_rounds)
+        has_drifted = bool(self.drift)
         try:
             workers = await average_replicas(ctx, last, has_drifted)
         except OutOfSync:
@@ -291,9 +305,9 @@ class WorkerProcess(Process, Worker):
         return path if is_same_run and is_same_round and path.is_file() else None
 
     def _load_average(self, path: Path) -> None:
-        places = tensors_by_name(self._replica, {}).values()
-        for peer_id, values in zip(places, read_vectors(path), strict=True):
-            peer_id.copy_(values)
+        tensors = tensors_by_name(self._replica, {}).values()
+        for tensor, values in zip(tensors, read_vectors(path), strict=True):
+            tensor.copy_(values)
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
@@ -308,7 +322,7 @@ class WorkerProcess(Process, Worker):
         return ctx
 
     def _is_working(self) -> bool:
-        """Return whether it is busy or in its first step: the coordinator limits their time."""
+        """Return whether this worker is busy or in its first step; the coordinator limits both."""
         progress = self.progress
         is_first_step = progress.starting and progress.trainings > 0
         return self._client.connected and (is_first_step or progress.busy_with() is not None)
@@ -359,13 +373,13 @@ class WorkerProcess(Process, Worker):
                     f"checkpoint, which is kept in {kept}"
                 )
         about = {"donor": entry.donor, "round": entry.round, "seconds": seconds}
-        self._events("joined", {**about, "digest": await self._told_digest(state)})
+        self._events("joined", {**about, "digest": await self._event_digest(state)})
 
     def state_digest(self, state: MethodState) -> str | None:
         """Return a digest of parameters and method state; equal on workers that must agree."""
         return digest([self._replica.parameters, *shared_tensors(state).values()])
 
-    async def _told_digest(self, state: MethodState) -> str | None:
+    async def _event_digest(self, state: MethodState) -> str | None:
         """Return the digest for an event; None where events have none."""
         return (
             await self._compute_in_thread(lambda: self.state_digest(state))
@@ -373,10 +387,10 @@ class WorkerProcess(Process, Worker):
             else None
         )
 
-    # --------------------------------------------------------------------------------- boundaries
+    # ----------------------------------------------------------------------------------- boundaries
 
-    async def _pack_aside(self, state: MethodState) -> Donation:
-        """Copy the state, beside the event loop."""
+    async def _pack_in_thread(self, state: MethodState) -> Donation:
+        """Copy the state for a joiner, in a thread."""
         return await self._in_thread("copying its state for a joiner", self._pack, state)
 
     def _pack(self, state: MethodState) -> Donation:
@@ -394,7 +408,8 @@ class WorkerProcess(Process, Worker):
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Send the state to joiners, save it, and report the round."""
-        index, round_s = state.rounds_completed, time.monotonic() - self._passed_s
+        index = state.rounds_completed
+        round_s = time.monotonic() - self._passed_s
         await self._finish_writing()
         try:
             await self._at_boundary(ctx, state)
@@ -402,7 +417,8 @@ class WorkerProcess(Process, Worker):
             if self._entered.start == "donor" and self._entered.round == index:
                 await self._save(state)  # its donor is lost, and nobody else may have this state
             raise
-        every, is_last = self.job.checkpoint_every, self._is_last(state)
+        every = self.job.checkpoint_every
+        is_last = self._is_last(state)
         due = is_last or (every and index % every == 0)
         snapshot = None
         if index and due:
@@ -413,19 +429,19 @@ class WorkerProcess(Process, Worker):
                 # A signal may have come meanwhile.
                 is_last = is_last or (self._saved_round == index and self._is_last(state))
         progress = self.progress
-        self._tell_equal_work()
-        told = {
+        self._warn_of_equal_work()
+        fields = {
             "round": index,
             "loss": progress.loss,
             "utilization": progress.utilization(),
-            "digest": await self._told_digest(state),
+            "digest": await self._event_digest(state),
             "activity": ctx.round_activity,
             **progress.totals(),
         }
         if snapshot is None:
-            self._events("boundary", told)
+            self._events("boundary", fields)
         else:
-            self._writing = asyncio.create_task(self._write_behind(snapshot, told), name="saving")
+            self._writing = asyncio.create_task(self._write_behind(snapshot, fields), name="saving")
         self._passed_s = time.monotonic()
         if is_last:
             done = await self._end_in_order(state)
@@ -448,18 +464,18 @@ class WorkerProcess(Process, Worker):
             return None
         return await self._in_thread("copying its state for a checkpoint", snapshot.copied)
 
-    async def _write_behind(self, snapshot: Snapshot, told: dict[str, Any]) -> None:
+    async def _write_behind(self, snapshot: Snapshot, fields: dict[str, Any]) -> None:
         """Write a checkpoint, then report its round: listeners count on finding it."""
         assert self._checkpoints is not None
         write = self._checkpoints.write
         writing = asyncio.to_thread(self.progress.run, "saving a checkpoint", write, snapshot)
         await self._written(writing, snapshot.number)
-        self._events("boundary", told)
+        self._events("boundary", fields)
 
     async def _finish_writing(self) -> None:
         """Wait for the checkpoint that is being written, if there is one. Raises its error."""
         if self._writing is not None:
-            await asyncio.wait([self._writing])  # goes on if this is cancelled
+            await asyncio.wait([self._writing])  # the write survives a cancellation
             done = self._writing
             self._writing = None
             done.result()
@@ -476,7 +492,7 @@ class WorkerProcess(Process, Worker):
     ) -> None:
         """Wait until a checkpoint is written, and have it copied to the run's URL.
 
-        If one fails that is not the last, training goes on for a while: the disk may have room
+        If one fails that is not the last, training continues for a while: the disk may have room
         again by the next one, or the file server be back.
         """
         began_s = time.monotonic()
@@ -498,7 +514,7 @@ class WorkerProcess(Process, Worker):
         if self._copies is not None:
             self._copies.push()
 
-    def _tell_equal_work(self) -> None:
+    def _warn_of_equal_work(self) -> None:
         """Warn once if two workers have trained on the same batches in two rounds in a row.
 
         In one round that means little: a joiner may send its donor's values before its first step.
@@ -506,8 +522,8 @@ class WorkerProcess(Process, Worker):
         before, last = self._equal_works
         count, _ = self.progress.records.get(EQUAL_WORK, (0, 0.0))
         self._equal_works = last, count
-        if before < last < count and not self._told_equal_work:
-            self._told_equal_work = True
+        if before < last < count and not self._warned_of_equal_work:
+            self._warned_of_equal_work = True
             self._warn(
                 "two workers have sent the same outer gradient: they train on the same batches, "
                 "and one of them adds nothing. Give each its own part of the data, by its index "
