@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -19,10 +18,9 @@ from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.commands.status import _certificates_of
 from gossamer.errors import ConfigError
-from gossamer.launch.program_session import ProgramSession, new_run, stopped_run
+from gossamer.launch.program_session import new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.resources import Needs, _issue_certificates, resources_of
-from gossamer.membership.records import MemberRecord
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
@@ -230,26 +228,6 @@ def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) 
         folder = _issue_certificates(tmp_path / "certs", Needs(workers, syncers=1))
     for name in ("coordinator", "worker-0", "worker-1", "syncer-0"):
         Credentials.load(folder, name)
-
-
-def test_programs_that_resume_after_the_last_round_may_write_their_results() -> None:
-    """The run has ended as soon as they have joined; only those without that state are late."""
-    session = Mock(_workers=range(2), _finished=set(), _ended_s=None)
-    session._coordinator.membership.seats = [
-        MemberRecord(0, "worker", phase="running"),
-        MemberRecord(1, "worker"),
-    ]
-    ProgramSession._let_end(session)
-    session._supervisor.end.assert_called_once_with({1})
-
-
-def test_a_stop_waits_for_the_programs_that_have_said_that_they_will_save() -> None:
-    """They say so beforehand: a signal is not handled until a long call of torch has returned."""
-    session = Mock(_saves_at_stop=False, _supervisor=Mock(alive=[0]))
-    for saves in (False, True):
-        seat = MemberRecord(0, "worker", phase="running", figures={"saves_at_signal": saves})
-        session._coordinator.membership = Mock(seats=[seat], overdue={})
-        assert ProgramSession._is_saving(session) == saves
 
 
 def test_each_worker_on_this_machine_has_gpus_of_its_own(

@@ -43,10 +43,10 @@ class InEventLoop(TorchDispatchMode):
         while frame is not None:
             code = frame.f_code
             path = Path(code.co_filename)
-            if path.parent.name in ("members", "sim"):
+            if path.parent.name in ("runtime", "sim"):
                 self.num_aside += code.co_name == "compute"
                 return
-            is_shared = path.parent.name in ("comm", "methods", "rivals")
+            is_shared = path.parent.name in ("comm", "syncers", "methods", "rivals")
             if is_shared and code.co_flags & inspect.CO_COROUTINE:
                 self.lines.add(f"{path.name}:{frame.f_lineno}")
                 return

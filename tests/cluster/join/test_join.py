@@ -42,6 +42,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "own_loop.py"
 pytestmark = pytest.mark.filterwarnings("ignore:this worker has left the run after")
 
 
+@pytest.mark.processes
 def test_grpc_before_gossamer_is_warned_of() -> None:
     """It has read its settings by then, and crashes processes that a data loader forks."""
     program = (
@@ -888,6 +889,7 @@ def test_predictions_need_a_function_for_them() -> None:
     assert model.training
 
 
+@pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_processes_that_a_loop_forks_live(tmp_path: Path) -> None:
     """A `DataLoader` forks its workers while the run's connections are in use."""

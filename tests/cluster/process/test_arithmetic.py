@@ -6,59 +6,106 @@ import asyncio
 import io
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from torch import Tensor
 
-from gossamer.cluster.process.base import Process
-from gossamer.cluster.process.trainer import ProcessProgress, print_stacks
+from gossamer.cluster.job import Job
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process import base
+from gossamer.cluster.process.trainer import print_stacks
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.comm.context import Context, MethodState
+from gossamer.membership.spec import RunSettings
+from gossamer.methods import LocalSGD
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.settings import Training
 from gossamer.utils.host_memory import returned_memory
+from harnesses.coordinators import running
 
 PATIENCE_S = 60.0
 
 
-def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ended() -> None:
-    begun, may_end, ended = threading.Event(), threading.Event(), threading.Event()
+def coordinator_of(job: Job, folder: Path) -> AbstractAsyncContextManager[tuple[Any, str]]:
+    return running(
+        folder,
+        workers=job.training.workers,
+        rounds=job.training.rounds,
+        deadline=job.settings.deadline_s,
+        configuration=job.configuration,
+    )
+
+
+async def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(base, "LONG_VECTOR", 0)
+    begun = threading.Event()
+    may_end = threading.Event()
+    ended = threading.Event()
 
     def work() -> None:
         begun.set()
         assert may_end.wait(PATIENCE_S)
         ended.set()
 
-    async def scenario(process: Any) -> None:
-        caller = asyncio.create_task(Process._compute_in_thread(process, work))
-        await asyncio.to_thread(begun.wait, PATIENCE_S)
-        for _ in range(3):  # also where it is cancelled again while it waits
-            caller.cancel()
-            await asyncio.sleep(0)
-        assert not caller.done() and not ended.is_set()
-        may_end.set()
-        with pytest.raises(asyncio.CancelledError):
-            await caller
-        assert ended.is_set()
-        assert await Process._compute_in_thread(process, lambda: 7) == 7
-        with pytest.raises(ZeroDivisionError):
-            await Process._compute_in_thread(process, lambda: 1 // 0)
+    class Computing(LocalSGD):
+        async def run(self, ctx: Context, state: MethodState) -> None:
+            caller = asyncio.create_task(ctx.compute(work))
+            await asyncio.to_thread(begun.wait, PATIENCE_S)
+            for _ in range(3):  # also where it is cancelled again while it waits
+                caller.cancel()
+                await asyncio.sleep(0)
+            assert not caller.done() and not ended.is_set()
+            may_end.set()
+            with pytest.raises(asyncio.CancelledError):
+                await caller
+            assert ended.is_set()
+            assert await ctx.compute(lambda: 7) == 7
+            with pytest.raises(ZeroDivisionError):
+                await ctx.compute(lambda: 1 // 0)
+            await super().run(ctx, state)
 
-    with ThreadPoolExecutor(1) as thread:
-        asyncio.run(scenario(SimpleNamespace(_arithmetic=thread, progress=ProcessProgress())))
+    job = Job(Computing(inner_steps=1), TinyMLP(), Training(workers=1, rounds=1))
+    async with coordinator_of(job, tmp_path) as (_, address):
+        await WorkerProcess(job, ProcessLink(address)).run()
+    assert ended.is_set()
 
 
-def test_a_worker_whose_step_hangs_says_where(capfd: pytest.CaptureFixture[str]) -> None:
-    ended = threading.Event()
+async def test_a_worker_whose_step_hangs_says_where(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    warned = threading.Event()
 
     def step_that_hangs() -> None:
-        ended.wait(PATIENCE_S)
+        warned.wait(PATIENCE_S)
 
-    with ThreadPoolExecutor(1) as thread:
-        process: Any = SimpleNamespace(
-            _thread=thread, job=SimpleNamespace(deadline_s=0.01), _events=lambda *_: ended.set()
-        )
-        thread.submit(step_that_hangs)
-        asyncio.run(Process._idle(process))
+    class Hanging(TinyMLP):
+        def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
+            if (worker, step) == (1, 1):
+                step_that_hangs()
+            return super().train_batch(worker, step)
+
+    def on_event(kind: str, fields: dict[str, Any]) -> None:
+        if kind == "warning" and "printed to stderr" in fields["message"]:
+            warned.set()
+
+    training = Training(workers=2, rounds=10**6)
+    settings = RunSettings(deadline_s=1.0)
+    job = Job(LocalSGD(inner_steps=2), Hanging(), training, settings=settings, step_time_s=0.05)
+    async with coordinator_of(job, tmp_path) as (_, address):
+        processes = [
+            WorkerProcess(job, ProcessLink(address), worker=0),
+            WorkerProcess(job, ProcessLink(address), worker=1, events=on_event),
+        ]
+        runs = [asyncio.create_task(process.run()) for process in processes]
+        assert await asyncio.to_thread(warned.wait, PATIENCE_S)
+        for run in runs:
+            run.cancel()
+        await asyncio.wait(runs)
     assert "in step_that_hangs" in capfd.readouterr().err
 
 

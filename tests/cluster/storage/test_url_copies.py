@@ -42,6 +42,7 @@ def work(address: str, url: str, folder: Path, rounds: int) -> None:
             run.step(1.0)
 
 
+@pytest.mark.processes
 def test_a_new_machine_goes_on_from_the_url(tmp_path: Path) -> None:
     """The coordinator's file is lost as well. Killed in whatever it does, with its disk."""
     log = tmp_path / "log.txt"
