@@ -156,13 +156,13 @@ def coordinate(options: argparse.Namespace, folder: Path, pipe: Connection) -> N
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.job import user_configuration
     from gossamer.cluster.settings import CoordinatorSettings
-    from gossamer.membership.spec import RunSettings
+    from gossamer.membership.spec import SharedSettings
     from gossamer.methods import build_method
     from gossamer.training.settings import Training
 
     method = build_method(options.method, {"inner_steps": INNER_STEPS, "codec": options.codec})
     training = Training(workers=options.workers, rounds=10**6)
-    configuration = user_configuration(method, training, RunSettings(deadline_s=600.0))
+    configuration = user_configuration(method, training, SharedSettings(deadline_s=600.0))
     settings = CoordinatorSettings(
         store=folder / "run.sqlite", workers=options.workers, rounds=10**6, deadline=600.0,
         configuration=configuration,

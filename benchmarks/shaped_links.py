@@ -37,7 +37,7 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.measure.settings import Measure
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import build_method
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
@@ -101,7 +101,7 @@ def make_job(options: dict[str, Any]) -> Job:
         ),
         step_time_s=options["step_time_s"],
         checkpoint_every=0,
-        settings=RunSettings(deadline_s=options.get("deadline_s", 60.0)),
+        settings=SharedSettings(deadline_s=options.get("deadline_s", 60.0)),
     )
 
 

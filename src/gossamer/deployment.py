@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from gossamer.cluster.job import Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import DEADLINE_S, RunSettings
+from gossamer.membership.spec import DEADLINE_S, SharedSettings
 from gossamer.recipe.loading import Recipe, recipe_tables
 from gossamer.utils.files import digest_of_files
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials
 
 
-def settings_of(recipe: Recipe) -> RunSettings:
+def settings_of(recipe: Recipe) -> SharedSettings:
     """Return the settings that all processes of a recipe's cluster run share."""
     deadline_s = recipe.network.deadline
-    return RunSettings(
+    return SharedSettings(
         seed=recipe.seed,
         deadline_s=DEADLINE_S if deadline_s is None else deadline_s,
         keepalive_s=recipe.network.keepalive,

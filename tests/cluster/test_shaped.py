@@ -13,7 +13,7 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.job import user_configuration
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
@@ -125,7 +125,7 @@ def test_a_cable_that_is_out_for_less_than_the_keepalive_costs_nobody_a_place(
         "configuration": user_configuration(
             gm.LocalSGD(inner_steps=INNER_STEPS),
             gm.Training(workers=2, rounds=100_000),
-            RunSettings(deadline_s=60.0, keepalive_s=keepalive_s),
+            SharedSettings(deadline_s=60.0, keepalive_s=keepalive_s),
         )
     }
     with shaped_hosts(2, mbit=MBIT) as hosts:

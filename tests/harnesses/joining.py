@@ -17,7 +17,7 @@ from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import Method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -32,7 +32,7 @@ def coordinator(
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
     training = Training(workers=workers, rounds=rounds)
-    configuration = user_configuration(method, training, RunSettings(deadline_s=20.0))
+    configuration = user_configuration(method, training, SharedSettings(deadline_s=20.0))
     settings = CoordinatorSettings(
         store=folder / "run.sqlite",
         workers=workers,

@@ -63,7 +63,7 @@ from gossamer.cluster.transport.sender import Sending
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.errors import GossamerError
 from gossamer.membership.protocol import Entry, Standing
-from gossamer.membership.spec import KEEPALIVE_S, RunSettings
+from gossamer.membership.spec import KEEPALIVE_S, SharedSettings
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.runtime.context import WorkerContext
@@ -230,7 +230,7 @@ def make_job(options: dict[str, Any], reach: Callable[[str, int], None]) -> Job:
         ),
         step_time_s=options.get("step_time_s", 0.0),
         checkpoint_every=options.get("checkpoint_every", 1),
-        settings=RunSettings(
+        settings=SharedSettings(
             seed=options.get("seed", 11),
             deadline_s=options.get("deadline_s", 20.0),
             keepalive_s=options.get("keepalive_s", KEEPALIVE_S),

@@ -26,7 +26,7 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.records import MemberRecord, choose_donor, choose_round
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSettings, RunSpec
+from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of, status_of, view_of
 
@@ -51,7 +51,7 @@ class Rig:
         takes_newcomers: bool = False,
         **founding: Any,
     ) -> None:
-        settings = RunSettings(
+        settings = SharedSettings(
             deadline_s=deadline_s, keepalive_s=keepalive_s, founding=FoundingSettings(**founding)
         )
         self.plan = RunSpec(num_workers, num_rounds, settings, num_syncers, takes_newcomers)
@@ -693,10 +693,10 @@ def test_one_that_is_silent_is_given_up_after_the_runs_own_keepalive() -> None:
 def test_a_keepalive_without_effect_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"down for 40 s, .* after a deadline of 30 s; set"):
         RunSpec(
-            num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=30.0, keepalive_s=40.0)
+            num_workers=2, num_rounds=1, settings=SharedSettings(deadline_s=30.0, keepalive_s=40.0)
         )
     RunSpec(
-        num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=1.0)
+        num_workers=2, num_rounds=1, settings=SharedSettings(deadline_s=1.0)
     )  # the default fits any deadline
 
 
@@ -881,7 +881,9 @@ def test_choosing_a_donor_over_all_small_cases() -> None:
             [*seats, joiner],
             joiner,
             RunSpec(
-                2, 20, RunSettings(deadline_s=8.0, founding=FoundingSettings(joiners_per_donor=1))
+                2,
+                20,
+                SharedSettings(deadline_s=8.0, founding=FoundingSettings(joiners_per_donor=1)),
             ),
             5,
         )
@@ -1213,7 +1215,7 @@ def test_a_view_that_does_not_fit_the_run_is_refused() -> None:
     rig = begun(3)
     with pytest.raises(EventRefused, match="does not fit a run of 2 processes"):
         rebuild(
-            RunSpec(num_workers=2, num_rounds=9, settings=RunSettings(deadline_s=1.0)),
+            RunSpec(num_workers=2, num_rounds=9, settings=SharedSettings(deadline_s=1.0)),
             view_of(rig.members),
             now_s=0.0,
         )

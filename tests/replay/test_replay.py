@@ -18,7 +18,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import METHODS, LocalSGD
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
@@ -60,7 +60,7 @@ def job_of(name: str, **training: Any) -> Job:
         method=method,
         task=TinyMLP(num_hidden=8),
         training=Training(**settings),
-        settings=RunSettings(seed=3),
+        settings=SharedSettings(seed=3),
     )
 
 
@@ -124,7 +124,7 @@ def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
     """Learners of earlier releases did not estimate the count, and their tapes have no flag."""
     tokens = WORKERS * ROUNDS * INNER_STEPS * 2 * TinyMLP().units_per_batch
     job = replace(
-        job_of("decoupled_diloco", tokens=tokens), settings=RunSettings(seed=3, deadline_s=0.5)
+        job_of("decoupled_diloco", tokens=tokens), settings=SharedSettings(seed=3, deadline_s=0.5)
     )
     away = Faults(crashes=[CrashAt(worker=WORKERS, start=0.4, return_after=1.2)])
     with monkeypatch.context() as release:
@@ -170,7 +170,7 @@ def test_a_worker_that_the_others_went_on_without_can_be_replayed(run: Path) -> 
         method=LocalSGD(inner_steps=2),
         task=task(),
         training=training,
-        settings=RunSettings(deadline_s=20),
+        settings=SharedSettings(deadline_s=20),
     )
     parameters = simulate(
         method=job.method, task=task(), training=training,

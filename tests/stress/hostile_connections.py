@@ -31,7 +31,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_name
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import build_method
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
@@ -57,7 +57,7 @@ def make_job(rounds: int) -> Job:
         training=Training(workers=WORKERS, rounds=rounds, learning_rate=0.01),
         step_time_s=0.05,
         checkpoint_every=0,
-        settings=RunSettings(deadline_s=20.0),
+        settings=SharedSettings(deadline_s=20.0),
     )
 
 

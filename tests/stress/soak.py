@@ -35,7 +35,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -56,7 +56,7 @@ def make_job(options: argparse.Namespace) -> Job:
         training=Training(workers=options.workers, rounds=options.rounds, learning_rate=0.01),
         step_time_s=options.step_time,
         checkpoint_every=0,
-        settings=RunSettings(deadline_s=options.deadline),
+        settings=SharedSettings(deadline_s=options.deadline),
     )
 
 

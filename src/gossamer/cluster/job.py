@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from torch import Tensor
 
 from gossamer.cluster.storage.results import write_final
-from gossamer.membership.spec import Moments, RunSettings, RunSpec
+from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import free_bytes, plan_memory
 from gossamer.training.devices import device_name, find_device
@@ -69,7 +69,7 @@ class Work(Protocol):
         """Return the settings of the training."""
 
     @property
-    def settings(self) -> RunSettings:
+    def settings(self) -> SharedSettings:
         """Return the settings that all processes of the run share."""
 
     @property
@@ -108,18 +108,18 @@ class Work(Protocol):
 
 
 def _accepts_released_arguments(cls: type[J]) -> type[J]:
-    """Let `Job` also take the fields of `RunSettings` singly, as earlier releases did."""
+    """Let `Job` also take the fields of `SharedSettings` singly, as earlier releases did."""
     init: Callable[..., None] = cls.__init__
 
     @wraps(init)
-    def gathering(self: J, *args: Any, **given: Any) -> None:
+    def _init(self: J, *args: Any, **given: Any) -> None:
         positional = dict(zip(_RELEASED_ARGUMENTS[: len(args)], args, strict=True))
         given = dict(**positional, **given)
-        single = {f.name: given.pop(f.name) for f in fields(RunSettings) if f.name in given}
-        settings = replace(given.pop("settings", RunSettings()), **single)
+        single = {f.name: given.pop(f.name) for f in fields(SharedSettings) if f.name in given}
+        settings = replace(given.pop("settings", SharedSettings()), **single)
         init(self, settings=settings, **given)
 
-    cls.__init__ = gathering  # type: ignore[method-assign,assignment]
+    cls.__init__ = _init  # type: ignore[method-assign,assignment]
     return cls
 
 
@@ -140,7 +140,7 @@ class Job:
     task: Task
     training: Training
     _: KW_ONLY
-    settings: RunSettings = field(default_factory=RunSettings)
+    settings: SharedSettings = field(default_factory=SharedSettings)
     step_time_s: float = 0.0
     checkpoint_every: int = 1
     about_task: Mapping[str, Any] = field(default_factory=dict)
@@ -231,7 +231,9 @@ def spec_of(job: Work) -> RunSpec:
     )
 
 
-def user_configuration(method: Method, training: Training, settings: RunSettings) -> dict[str, Any]:
+def user_configuration(
+    method: Method, training: Training, settings: SharedSettings
+) -> dict[str, Any]:
     """Return, as JSON, what the workers of a run with `gossamer.join` must have in common."""
     known = {"workers", "rounds"} | ({"batch_sizes"} if training.batch_sizes is not None else set())
     train = training.model_dump(mode="json", include=known)
@@ -239,7 +241,7 @@ def user_configuration(method: Method, training: Training, settings: RunSettings
 
 
 def _configuration(
-    method: Method, train: dict[str, Any], task: dict[str, Any], settings: RunSettings
+    method: Method, train: dict[str, Any], task: dict[str, Any], settings: SharedSettings
 ) -> dict[str, Any]:
     """Return the document that the coordinator compares, and that stores and checkpoints keep."""
     return {

@@ -13,7 +13,7 @@ from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, RunSettings, RunSpec
+from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
@@ -124,7 +124,7 @@ class CoordinatorSettings(FoundingSettings):
             raise ConfigError(
                 f"min_workers is at most workers ({self.workers}), got {self.min_workers}"
             )
-        settings = RunSettings(
+        settings = SharedSettings(
             deadline_s=self.deadline, keepalive_s=self.keepalive_s, founding=self
         )
         return RunSpec(self.workers, self.rounds, settings, self.syncers, self.newcomers)

@@ -18,7 +18,7 @@ Moments = Literal["donor", "reset", "keep"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunSettings:
+class SharedSettings:
     """The settings that all processes of a run share, in either runtime and for any method.
 
     Args:
@@ -48,7 +48,7 @@ class RunSpec:
 
     num_workers: int
     num_rounds: int
-    settings: RunSettings
+    settings: SharedSettings
     num_syncers: int = 0
     takes_newcomers: bool = False  # workers join that were not planned for
 

@@ -17,7 +17,7 @@ from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
-from gossamer.membership.spec import Moments, RunSettings, RunSpec
+from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
 from gossamer.runtime.progress import Progress
@@ -192,7 +192,7 @@ class RunState:
 
     def _new_spec(self) -> RunSpec:
         given = self.settings
-        settings = RunSettings(
+        settings = SharedSettings(
             seed=given.seed,
             deadline_s=self.deadline_s,
             keepalive_s=given.network.keepalive,

@@ -37,7 +37,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.records import Offer
-from gossamer.membership.spec import RunSettings, RunSpec
+from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.views import view_of
 from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
@@ -443,7 +443,7 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
         job, ProcessLink("127.0.0.1:9"), events=lambda kind, fields: told.append(fields["message"])
     )
     membership = begun(
-        RunSpec(num_workers=3, num_rounds=9, settings=RunSettings(deadline_s=9.0)),
+        RunSpec(num_workers=3, num_rounds=9, settings=SharedSettings(deadline_s=9.0)),
         "5" * 32,
         now_s=0.0,
     )

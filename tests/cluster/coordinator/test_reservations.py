@@ -10,7 +10,7 @@ import pytest
 from gossamer.cluster.coordinator.reservations import Reservations, reserve_index
 from gossamer.membership.protocol import ReserveRequest
 from gossamer.membership.records import MemberRecord
-from gossamer.membership.spec import EventRefused, RunSettings, RunSpec
+from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 
 
 class Clock:
@@ -27,7 +27,7 @@ def test_a_place_is_kept_while_its_process_lives_and_for_an_hour(
 
     monkeypatch.setattr("gossamer.cluster.coordinator.reservations.dial", dial)
     plan, clock = (
-        RunSpec(num_workers=2, num_rounds=1, settings=RunSettings(deadline_s=9.0)),
+        RunSpec(num_workers=2, num_rounds=1, settings=SharedSettings(deadline_s=9.0)),
         Clock(),
     )
     seats = [MemberRecord(worker, "worker") for worker in range(2)]

@@ -19,7 +19,7 @@ from gossamer.cluster.process import base
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import Context, MethodState
-from gossamer.membership.spec import RunSettings
+from gossamer.membership.spec import SharedSettings
 from gossamer.methods import LocalSGD
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -94,7 +94,7 @@ async def test_a_worker_whose_step_hangs_says_where(
             warned.set()
 
     training = Training(workers=2, rounds=10**6)
-    settings = RunSettings(deadline_s=1.0)
+    settings = SharedSettings(deadline_s=1.0)
     job = Job(LocalSGD(inner_steps=2), Hanging(), training, settings=settings, step_time_s=0.05)
     async with coordinator_of(job, tmp_path) as (_, address):
         processes = [

@@ -18,7 +18,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PeerLost
 from gossamer.membership.member_log import MemberLog
-from gossamer.membership.spec import RunSettings, RunSpec
+from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.progress import Progress
 from gossamer.testing.harness import numbers, same_bits
@@ -73,7 +73,7 @@ def make_context(transport: GrpcTransport, log: MemberLog, *, worker: int = 0) -
     replica: Any = SimpleNamespace(parameters=torch.empty(0))
     return WorkerContext(
         worker=worker,
-        spec=RunSpec(3, 9, RunSettings(deadline_s=20.0)),
+        spec=RunSpec(3, 9, SharedSettings(deadline_s=20.0)),
         training=Training(),
         replica=replica,
         trainer=unused,

@@ -15,7 +15,7 @@ from gossamer.cluster.job import user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
-from gossamer.membership.spec import Moments, RunSettings
+from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
@@ -40,7 +40,7 @@ class UserJob:
 
     method: Method
     training: Training
-    settings: RunSettings
+    settings: SharedSettings
     checkpoint_every: int
     own: UserEngine
 

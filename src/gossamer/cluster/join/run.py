@@ -50,7 +50,7 @@ from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, Status
-from gossamer.membership.spec import Moments, RunSettings
+from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.training.settings import Training
 from gossamer.utils import grpc_environment
@@ -476,7 +476,7 @@ class Run:
                     rounds=reserved.num_rounds,
                     batch_sizes=options.batch_sizes,
                 ),
-                settings=RunSettings(
+                settings=SharedSettings(
                     seed=options.seed,
                     deadline_s=self._status.deadline_s,
                     keepalive_s=self._status.keepalive_s,
