@@ -21,9 +21,10 @@ def test_every_public_name_leads_somewhere() -> None:
 
 def test_types_and_values_come_from_the_same_place() -> None:
     """What a type checker reads under TYPE_CHECKING is what runs."""
+    (typed,) = (n for n in ast.parse(inspect.getsource(gossamer)).body if isinstance(n, ast.If))
     imports = [
         (alias.name, node.module)
-        for node in ast.walk(ast.parse(inspect.getsource(gossamer)))
+        for node in typed.body
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("gossamer")
         for alias in node.names
     ]

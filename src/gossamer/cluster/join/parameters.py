@@ -21,7 +21,7 @@ MasterWeights = Callable[[], Mapping[str, Tensor]]
 SAMPLED = 256  # values of each parameter that the check for overwritten weights compares
 
 
-class Span(NamedTuple):
+class TensorRange(NamedTuple):
     """A tensor of the model, and where this process's part of it lies in the flat vector."""
 
     own: Tensor
@@ -64,13 +64,13 @@ class UserParameters:
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
 
-    def _locate(self, own: Tensor, slot: Slot) -> Span:
+    def _locate(self, own: Tensor, slot: Slot) -> TensorRange:
         first = self._share.start
         start, stop = (min(max(edge, first), self._share.stop) for edge in (slot.offset, slot.end))
         part = slice(start - slot.offset, stop - slot.offset) if start < stop else slice(0, 0)
-        return Span(own, part, self.flat[start - first : stop - first])
+        return TensorRange(own, part, self.flat[start - first : stop - first])
 
-    def _parameters(self) -> Iterator[Span]:
+    def _parameters(self) -> Iterator[TensorRange]:
         """Yield each parameter as the model has it now.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
@@ -86,7 +86,7 @@ class UserParameters:
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
 
-    def _masters(self) -> Iterator[Span]:
+    def _masters(self) -> Iterator[TensorRange]:
         """Yield each of the optimizer's own copies of parameters.
 
         Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.

@@ -159,22 +159,12 @@ def join(
     Raises `ConfigError` for a method that needs the gradient of each step or has a syncer, for an
     invalid rate, and for a scheduler without its optimizer.
     """
-    if method.moments_are_shared or method.makes_own_steps:
-        uses = "makes its own steps from" if method.makes_own_steps else "averages"
-        raise ConfigError(
-            f"{method.name} {uses} the gradients of each step, which stay in your training loop; "
-            f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
-        )
+    _check_method(method)
     if grpc_environment.MAY_CRASH_FORKS:
         warnings.warn(
             "grpc was imported before gossamer, so processes that a data loader forks during the "
             "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
             stacklevel=2,
-        )
-    if method.num_syncers:
-        raise ConfigError(
-            f"{method.name} has a syncer, which has to build the model itself: run it from a "
-            f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
         )
     environment = (
         WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
@@ -209,6 +199,21 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _check_method(method: Method) -> None:
+    """Raise `ConfigError` for a method that cannot run around a user's training loop."""
+    if method.moments_are_shared or method.makes_own_steps:
+        uses = "makes its own steps from" if method.makes_own_steps else "averages"
+        raise ConfigError(
+            f"{method.name} {uses} the gradients of each step, which stay in your training loop; "
+            f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
+        )
+    if method.num_syncers:
+        raise ConfigError(
+            f"{method.name} has a syncer, which has to build the model itself: run it from a "
+            f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
+        )
 
 
 def _allowance_s(at_most: float | str) -> float:
