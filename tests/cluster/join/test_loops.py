@@ -131,6 +131,8 @@ def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_a_callback_that_comes_too_late_to_set_the_steps_is_refused(tmp_path: Path) -> None:
     log = tmp_path / "log.txt"
-    process = fork(run_trainer, "127.0.0.1:1", tmp_path, False, True, log=log)
-    process.join(PATIENCE_S)
+    method = gm.DiLoCo(inner_steps=4)
+    with coordinator(tmp_path, method, workers=1, rounds=3) as address:  # for `run.worker`
+        process = fork(run_trainer, address, tmp_path, False, True, log=log)
+        process.join(PATIENCE_S)
     assert process.exitcode == 1 and "ConfigError: the Trainer has planned its" in log.read_text()
