@@ -12,7 +12,7 @@ import pytest
 
 from gossamer.cli import RUN_FAILED, run
 from gossamer.recipe.loading import build_recipe
-from test_documented_commands import ROOT, understand
+from harnesses.written_commands import ROOT, understand
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAMS = {  # by page, what its program prints

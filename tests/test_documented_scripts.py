@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from test_documented_commands import ROOT, SCRIPT_FOLDERS, understand
+from harnesses.written_commands import ROOT, SCRIPT_FOLDERS, understand
 
 PAGE = (ROOT / "docs/how-to/deploy.md").read_text(encoding="utf-8")
 

@@ -394,7 +394,7 @@ class Shell:
 def printed_commands() -> set[str]:
     """Return all commands that the documentation, help texts and recipes print."""
     sys.path.insert(0, str(ROOT / "tests"))
-    from test_documented_commands import COMMANDS
+    from harnesses.written_commands import COMMANDS
 
     lines = {line for _, line in COMMANDS if len(shlex.split(line)) > 1}
     return {line for line in lines if not re.search(r"\b(DIR|RUN)$", line)}  # of the reader
