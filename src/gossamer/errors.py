@@ -56,7 +56,7 @@ class UnknownVersion(CheckpointError, ConfigError):
         return cls(
             f"{place} has schema {found!r}, and this version of gossamer reads "
             f"{' and '.join(map(str, known))}: another version of gossamer has written it. It is "
-            f"left as it is; use that version, or name another place"
+            f"left as it is; use that version, or name another location"
         )
 
 

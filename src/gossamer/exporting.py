@@ -156,7 +156,7 @@ def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: P
         left = list(flats)
         if sum(math.prod(shape) for _, shape in shapes) != sum(map(len, left)):
             raise ConfigError(
-                "the checkpoints do not tell the names of all tensors, and only the program can "
+                "the checkpoints do not record the names of all tensors, and only the program can "
                 "build the model; let it end the run, with the rounds that are done"
             )
         for name, shape in shapes:
@@ -266,7 +266,7 @@ def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Export
 
 def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selection:
     """Return the workers of a simulator's checkpoint that take part, and are furthest on."""
-    places = document.get("places", document.get("workers", {}))  # the latter: of schema 1
+    processes = document.get("places", document.get("workers", {}))  # the latter: of schema 1
     files = {
         int(file.stem.removeprefix(WORKER_PREFIX)): file
         for file in sorted(checkpoint.glob(f"{WORKER_GLOB}.safetensors"))
@@ -274,7 +274,7 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
     done = {
         worker: saved["state"]["rounds_completed"]
         for worker in files
-        if (saved := places.get(str(worker))) and saved["state"] and not saved.get("absence")
+        if (saved := processes.get(str(worker))) and saved["state"] and not saved.get("absence")
     }
     finished = document["begun"].get("finished", ())
     done |= dict.fromkeys(finished, document["header"]["train"]["rounds"])
@@ -310,7 +310,7 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
         tables = stored.configuration
     else:
         raise ConfigError(
-            f"{str(run.path)!r} does not tell how to build its model; {advice}, or, if programs "
+            f"{str(run.path)!r} does not record how to build its model; {advice}, or, if programs "
             f"with `gm.join` have trained it, start them again: they save it in worker-NNN/model"
         )
     try:

@@ -176,7 +176,7 @@ def _shuffle_anew(loader: Any, steps_completed: int) -> None:
         sampler.initial_seed += steps_completed
     elif isinstance(getattr(loader, "dataset", None), IterableDataset):
         warnings.warn(
-            f"this worker goes on at step {steps_completed}, and its stream of data begins anew: "
+            f"this worker resumes at step {steps_completed}, and its stream of data begins anew: "
             f"if it has trained before, it does so on the same data again. Let each start of the "
             f"program read another part, such as `data.shuffle(seed=time.time_ns())`",
             stacklevel=2,

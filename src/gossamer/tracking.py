@@ -147,4 +147,4 @@ class Tracking:
             begun.put(error)
         except Exception as error:  # noqa: BLE001 - no reason to stop training
             begun.put(None)
-            self._warn(f"{self._tracker} has failed, and the run goes on without it: {error}")
+            self._warn(f"{self._tracker} has failed, and the run continues without it: {error}")

@@ -73,7 +73,7 @@ def test_a_tracker_that_raises_is_left_behind(
 
     monkeypatch.setattr(FakeRun, "log", log)
     assert gossamer("train", "recipe.toml", "--set", "run.track=wandb", "--out", "o").code == 0
-    assert "wandb has failed, and the run goes on without it: no such host" in caplog.text
+    assert "wandb has failed, and the run continues without it: no such host" in caplog.text
 
 
 def test_a_tracker_that_hangs_holds_nobody_up(

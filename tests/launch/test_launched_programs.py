@@ -180,7 +180,7 @@ def test_a_recipe_and_a_program_are_not_resumed_as_each_other(
     for arguments, message in (
         (
             ["--resume", "of-recipe", "--", "true"],
-            "carry out a recipe, .*launch --resume of-recipe",
+            "run a recipe, .*launch --resume of-recipe",
         ),
         (["cluster", "--resume", "own"], "are programs, and have no recipe; leave out 'cluster'"),
         (["--resume", "nowhere", "--", "true"], "no folder 'nowhere'"),

@@ -953,7 +953,9 @@ def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back(dies
     rig.wait(3 * DEADLINE_S)
     rig.enter(0, (5, 6))
     note = note_of(rig.members)  # whose machine may be gone for good
-    assert note.startswith("1 of 2 are here; waiting for worker 1; to go on without from round 6")
+    assert note.startswith(
+        "1 of 2 are here; waiting for worker 1; to continue without them from round 6"
+    )
     assert note.endswith("with --set cluster.min_workers=1")
     rig.enter(1, (5, 6))
     assert phases(rig) == ["running", "running", "lost"]
@@ -1048,7 +1050,7 @@ def test_nothing_is_decided_until_all_are_heard_of_again() -> None:
     rig.attach(0)
     rig.enter(3)
     assert phases(rig)[3] == "waiting"
-    assert "waits to hear from workers 1, 2" in note_of(rig.members)
+    assert "waits for a report from workers 1, 2" in note_of(rig.members)
     rig.attach(1)
     rig.wait(KEEPALIVE_S + 1)
     assert phases(rig) == ["running", "running", "lost", "joining"]
@@ -1119,7 +1121,9 @@ def test_nobody_is_dismissed_before_it_is_known_how_far_the_run_is() -> None:
     """They would be left out of the round that they are in, and lose what they have trained."""
     rig = begun(2)
     rig.members = load(rig.plan, dump(rig.members), now_s=rig.now)
-    with pytest.raises(EventRefused, match="restarted and waits to hear from workers 0, 1") as told:
+    with pytest.raises(
+        EventRefused, match="restarted and waits for a report from workers 0, 1"
+    ) as told:
         drain(rig.members, None)
     assert not told.value.permanent and not rig.members.leaving
 

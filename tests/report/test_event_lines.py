@@ -10,7 +10,7 @@ from gossamer.report.event_lines import event_line
     ("start", "said"),
     [
         ("seed", "worker 1 begins at round 4 with the parameters of the seed"),
-        ("checkpoint", "worker 1 goes on from its checkpoint of round 4"),
+        ("checkpoint", "worker 1 resumes from its checkpoint of round 4"),
         ("donor", "worker 1 joins at round 4 and takes the state of worker 2"),
         ("wait", "worker 1 waits for its turn"),
         ("over", "worker 1 came after the last round"),
@@ -24,7 +24,7 @@ def test_each_way_into_a_run_is_a_sentence(start: str, said: str) -> None:
 def test_a_syncer_goes_on_from_a_merge_and_not_from_a_round() -> None:
     entry = Entry(worker=2, incarnation=1, start="checkpoint", round=374).model_dump(mode="json")
     told = event_line("entry", entry, name=lambda place: "syncer 0")
-    assert told == "syncer 0 goes on from its checkpoint of merge 374"
+    assert told == "syncer 0 resumes from its checkpoint of merge 374"
 
 
 def test_losses_say_when_and_why() -> None:

@@ -152,12 +152,12 @@ class CoordinatorSettings(FoundingSettings):
             may_change.add("workers")
         if _without(may_change, identity) != _without(may_change, self.identity()):
             raise ConfigError(
-                f"{self.store} holds a run of another configuration: {difference}; go on with that "
-                f"one, or name another file"
+                f"{self.store} holds a run of another configuration: {difference}; resume with "
+                f"that one, or name another file"
             )
         if any(record["phase"] in ALIVE for record in membership["seats"]):
             raise ConfigError(
-                f"{difference}, and the run in {self.store} has not been stopped; go on with it as "
+                f"{difference}, and the run in {self.store} has not been stopped; resume it as "
                 f"it was, and change that after `gossamer stop`"
             )
         if not self.syncers:

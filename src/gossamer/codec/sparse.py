@@ -73,7 +73,7 @@ class TopKCodec:
         indices = from_bytes(payload[:split], dtype).long()
         inside = int(indices[0]) >= 0 and int(indices[-1]) < out.numel()
         if not inside or not bool((indices.diff() > 0).all()):
-            raise EncodingError(f"{self.name}: places in the payload are not ascending")
+            raise EncodingError(f"{self.name}: indices in the payload are not ascending")
         out.zero_()
         out[indices] = from_bytes(payload[split:], torch.float32).to(out.dtype)
 

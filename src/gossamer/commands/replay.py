@@ -299,8 +299,8 @@ def _simulate(
 
     for number in without:
         if not 1 <= number <= len(taped.faults):
-            told = "; ".join(f"{n}: {fault.told}" for n, fault in enumerate(taped.faults, 1))
-            raise ConfigError(f"--without {number}: the run had these faults: {told or 'none'}")
+            listed = "; ".join(f"{n}: {fault.told}" for n, fault in enumerate(taped.faults, 1))
+            raise ConfigError(f"--without {number}: the run had these faults: {listed or 'none'}")
     asked = _changed(kept, changes)
     faults = taped.without(without)
     moments = kept.faults.rejoin_moments

@@ -77,7 +77,7 @@ def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
     if ":" not in runs[0] or folders[0].is_dir():
         return lambda: Page("Gossamer: " + ", ".join(runs), read_records(folders), live=True)
     if len(runs) > 1:
-        raise ConfigError(f"one address at a time, and nothing beside it; got {', '.join(runs)}")
+        raise ConfigError(f"one address at a time, and nothing else; got {', '.join(runs)}")
     from gossamer.commands.status import ask
 
     (address,) = runs

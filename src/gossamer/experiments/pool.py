@@ -115,7 +115,7 @@ def share_cores() -> None:
 
     Torch has one for each core that it sees, also in a container with fewer. And they spin while
     they
-    wait: beside one busy program on two cores, a small model then trains fifteen times slower.
+    wait: with one busy program on two cores, a small model then trains fifteen times slower.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     if usable_cores() < _visible_cores():

@@ -117,7 +117,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     if not (folder / PROGRAM_JSON).is_file():
         RunFolder(folder).settings()  # which refuses a folder without a run
         raise ConfigError(
-            f"the workers of {str(folder)!r} carry out a recipe, not a program; continue the run "
+            f"the workers of {str(folder)!r} run a recipe, not a program; continue the run "
             f"with: {how_to_resume(folder)}"
         )
     kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
@@ -197,7 +197,7 @@ class ProgramSession(Session):
         self._began_s: float | None = None
         self._ended_s: float | None = None
         self._rounds_shown = 0
-        self._gave_up = False
+        self._restarts_exhausted = False
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
         folder = self._plan.folder.resolve()
@@ -217,7 +217,7 @@ class ProgramSession(Session):
         """Record nothing: the coordinator's store and the workers' folders have the events."""
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
-        self._gave_up |= kind == "given_up"
+        self._restarts_exhausted |= kind == "given_up"
         if kind == "says":
             self._view.say(f"{worker} | {fields['line']}")
         else:
@@ -236,8 +236,8 @@ class ProgramSession(Session):
 
     def _let_end(self) -> None:
         """End the programs that joined too late, and wait for the others."""
-        seats = self._coordinator.membership.seats
-        writing = {s.worker for s in seats if s.phase == "running"}  # they write their results
+        records = self._coordinator.membership.seats
+        writing = {s.worker for s in records if s.phase == "running"}  # they write their results
         late = set(self._workers) - self._finished - writing
         if self._ended_s is None:
             self._ended_s = time.monotonic()
@@ -284,7 +284,7 @@ class ProgramSession(Session):
         status = self._coordinator.status()
         if not self._finished:
             why = f"they did {self._rounds_shown} of {status.num_rounds} rounds"
-            if self._gave_up:
+            if self._restarts_exhausted:
                 why = "they have died too often; see above, and worker-*/log.txt"
             elif not status.workers:
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"

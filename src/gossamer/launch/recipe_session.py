@@ -335,16 +335,16 @@ def first_round(
         check_folder_version(own)
     indices = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
     offers = [WorkerCheckpoints(worker_folder(folder, worker)).offer() for worker in indices]
-    seats = [
+    records = [
         MemberRecord(
             w, "worker", checkpoint_rounds=o.numbers, generation=o.generation, left_out=o.left_out
         )
         for w, o in enumerate(offers)
     ]
     check_none_left_behind(
-        seats, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
+        records, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
     )
-    rounds = rounds_to_resume_from(seats[:workers], num_rounds=num_rounds, in_step=not syncers)
+    rounds = rounds_to_resume_from(records[:workers], num_rounds=num_rounds, in_step=not syncers)
     run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
     if rounds is None or not run_ids:
         return None

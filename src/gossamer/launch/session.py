@@ -38,7 +38,7 @@ _LINES = {
     "device": "trains on {message}",
     "died": "has died ({exit}): {last_words}; started again in {pause_s:g} s, {restarts_left} "
     "restarts left",
-    "given_up": "has died too often ({exit}) and is given up: {last_words}",
+    "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
     "out_of_sync": "joins again: {reason}",
     "warning": "warns: {message}",
 }

@@ -86,7 +86,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
 
     async def run(self) -> None:
-        """Wait until each worker has finished or was given up, or `stop` has ended all.
+        """Wait until each worker has finished or died too often, or `stop` has ended all.
 
         Raises `ConfigError` if the run refuses a process, as it would do so again.
         """

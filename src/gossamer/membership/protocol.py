@@ -114,7 +114,7 @@ class Peer(Message):
 
 
 class Entry(Message):
-    """How a worker enters the run: the source of its state, and its first round.
+    """A worker's entry into the run: the source of its state, and its first round.
 
     wait         not decided yet
     seed         from the run's seed, round 0

@@ -202,7 +202,7 @@ def overdue(record: MemberRecord, now_s: float, plan: RunSpec, newest_started: i
     if not record.alive:
         return None
     due_s = record.due_s(plan)
-    # Long work may keep a process from reporting; its open connection shows that it lives.
+    # Long work may keep a process from reporting; its open connection shows it is alive.
     is_excused = record.attached and now_s <= due_s
     if now_s > record.last_report_s + plan.deadline_s and not is_excused:
         return f"nothing heard for {plan.deadline_s:g} s"
@@ -394,7 +394,7 @@ def check_none_left_behind(
     if rounds and (first := min(rounds)) >= workers:
         raise ConfigError(
             f"the run has reached round {rounds[first]} {holder(first)}, which {workers} workers "
-            f"would leave behind; go on with {first + 1} workers until the others have saved "
+            f"would leave behind; continue with {first + 1} workers until the others have saved "
             f"that state, or {away} to do without it"
         )
 

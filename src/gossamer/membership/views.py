@@ -44,7 +44,7 @@ def note_of(membership: Membership) -> str:
     records = membership.seats
     settling = [record.worker for record in records if record.settling]
     if settling:
-        return f"the coordinator has restarted and waits to hear from {_names(settling, plan)}"
+        return f"the coordinator has restarted and waits for a report from {_names(settling, plan)}"
     if overdue := list(membership.overdue):
         return (
             f"{_names(overdue, plan)} {'is' if len(overdue) == 1 else 'are'} overdue, and still "
@@ -113,8 +113,9 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     ):
         return note
     return (
-        f"{note}; to go on without from round {max(rounds.values())}, stop the coordinator (or the "
-        f"launched run), and start it again with --set cluster.min_workers={len(workers)}"
+        f"{note}; to continue without them from round {max(rounds.values())}, stop the "
+        f"coordinator (or the launched run), and start it again with "
+        f"--set cluster.min_workers={len(workers)}"
     )
 
 

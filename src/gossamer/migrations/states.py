@@ -34,7 +34,7 @@ def upgrade_state(
         tensors["state.asked"] = torch.full_like(versions, -1)
     if kind == "GASLoCState" and "state.previous" in tensors:
         raise CheckpointError(
-            "the checkpoint is of the first release's gasloc, which had another update; to go on "
+            "the checkpoint is of the first release's gasloc, which had another update; to resume "
             "with it, add eta = 0.7 to the method's settings, also for the coordinator"
         )
     if kind == "AcceleratedGASLoCState":

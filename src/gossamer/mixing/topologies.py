@@ -44,8 +44,8 @@ class Topology(Settings):
     def __str__(self) -> str:
         """Return the name and the parameters that were given, as a recipe writes them."""
         given = self.model_dump(exclude_defaults=True, exclude={"name"})
-        told = ", ".join(f"{key}={value}" for key, value in given.items())
-        return f"{self.name}({told})" if told else self.name
+        arguments = ", ".join(f"{key}={value}" for key, value in given.items())
+        return f"{self.name}({arguments})" if arguments else self.name
 
     def validate_for(self, num_workers: int) -> None:
         """Raise `ConfigError` where the graph cannot be laid over so many workers."""

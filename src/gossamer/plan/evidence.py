@@ -1,4 +1,4 @@
-"""Published losses of the methods, beside data parallel training of the same model.
+"""Published losses of the methods, compared with data parallel training of the same model.
 
 Nothing here is computed by Gossamer or guessed: a method without an entry has no published loss of
 a language model that could be compared.

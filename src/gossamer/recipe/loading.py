@@ -83,7 +83,7 @@ class RunSettings(Settings):
     )
     tape: bool = Field(
         True,
-        description="real processes record the course of events, so that `gossamer replay` can "
+        description="real processes record the order of events, so that `gossamer replay` can "
         "repeat the run",
     )
 

@@ -18,7 +18,7 @@ _LINK_ERRORS = ("LinkFailed", "TimedOut")  # the peer is alive, and its link is 
 
 _STARTS = {
     "seed": "begins with the parameters of the seed",
-    "checkpoint": "goes on from its checkpoint of {unit} {round}",
+    "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} with the state of worker {donor}",
 }
 _LEFT = {"stopped": "is stopped", "Interrupted": "ends in order"}

@@ -225,7 +225,7 @@ class Player:
             await self._start()
         elif self.task.done():
             await self.finish()
-            raise RunFailed(f"{self.part.name} has ended here, and its tape goes on")
+            raise RunFailed(f"{self.part.name} has ended here, and its tape continues")
         else:
             self.recorder.release()
 
@@ -245,8 +245,8 @@ class Player:
         event = self.reader.next()
         if event is not None and self.recorder.is_asked(event):
             return f"waits for {self.recorder.missing()}, which was not sent"
-        goes_on = "ends" if event is None else f"goes on with {event.key}"
-        return f"asks for {self.recorder.asked}, and its tape {goes_on}"
+        sequel = "ends" if event is None else f"continues with {event.key}"
+        return f"asks for {self.recorder.asked}, and its tape {sequel}"
 
     # ---------------------------------------------------------------------------------------- start
 
@@ -283,7 +283,7 @@ class Player:
         checkpoint = self._kept.checkpoints.get((self.peer_id, number))
         if checkpoint is None:
             raise RunFailed(
-                f"{self.part.name} went on from its checkpoint {number}, and no tape says how it "
+                f"{self.part.name} resumed from its checkpoint {number}, and no tape says how it "
                 f"got there: was the run begun with run.tape = false?"
             )
         return checkpoint

@@ -12,7 +12,7 @@ IN_ORDER = ("drained", "stopped", "finished")
 
 _STARTS = {
     "seed": "begins at round {round} with the parameters of the seed",
-    "checkpoint": "goes on from its checkpoint of {unit} {round}",
+    "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} and takes the state of worker {donor}",
     "learners": "has no checkpoint of the run, and starts again from the learners' values",
     "wait": "waits for its turn",

@@ -137,7 +137,7 @@ def _draw_losses(
                     fill_alpha=0.15,
                     legend_label=shown,
                 )
-        alpha = 0.45 if len(evaluated.data["x"]) else 1.0  # faint only beside the evaluations
+        alpha = 0.45 if len(evaluated.data["x"]) else 1.0  # faint only next to the evaluations
         plot.line(
             "x", "loss", source=trained, line_color=colour, line_alpha=alpha, legend_label=shown
         )

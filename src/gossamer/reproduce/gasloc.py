@@ -1,4 +1,4 @@
-"""GASLoC (arXiv:2606.11081v1): its random graphs, and its losses beside the baselines'."""
+"""GASLoC (arXiv:2606.11081v1): its random graphs, and its losses against the baselines'."""
 
 from __future__ import annotations
 

@@ -354,7 +354,7 @@ class WorkerContext(Outlet, Mail):
                 )
 
         def absent(key: Key, waited_s: float) -> None:
-            # Counted twice: a worker whose labels are wrong waits too, but hears from others.
+            # Counted twice: a worker whose labels are wrong waits too, but receives from others.
             self.progress.note_in_vain(*key, 2 * waited_s)
             self._note_repeats()
             broadcast(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
@@ -382,7 +382,7 @@ class WorkerContext(Outlet, Mail):
         self.warn_once(
             FAILED_EXCHANGES,
             f"an exchange ({kind}) of worker {self.worker} with worker {peer} has failed in round "
-            f"{self.round_index}: {why}. Training goes on without it; further ones are only "
+            f"{self.round_index}: {why}. Training continues without it; further ones are only "
             f"counted, in the status and the summary",
         )
 
@@ -406,7 +406,7 @@ class WorkerContext(Outlet, Mail):
         name = f"syncer {src - self.num_workers}" if src in self.syncers else f"worker {src}"
         self.warn_once(
             f"invalid {src}",
-            f"a message of {name} is left out: {error}. If that goes on, check that both "
+            f"a message of {name} is left out: {error}. If that persists, check that both "
             f"run the same code, and look for faulty memory",
         )
 

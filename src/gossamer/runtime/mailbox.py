@@ -187,7 +187,7 @@ class Mailbox(Generic[P]):
             return None
         newest, position = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
         if newest[:2] > position or src in self._finished:
-            return OutOfSync(f"worker {src} has gone on without this worker")
+            return OutOfSync(f"worker {src} has continued without this worker")
         if newest > (*position, tag.epoch):
             return PeerLost(f"worker {src} has begun again, as the members have changed")
         return None
@@ -196,14 +196,14 @@ class Mailbox(Generic[P]):
         """Fail the waits for messages that `src` will never send."""
         for key in [key for key in self._waiting if key[0] == src]:
             if (error := self._why_never(key)) is not None:
-                self._give_up(key, error)
+                self._abandon(key, error)
 
     def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
         """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
         for key in [k for k in self._waiting if is_forsaken(*k)]:
-            self._give_up(key, error)
+            self._abandon(key, error)
 
-    def _give_up(self, key: Key, error: CommError) -> None:
+    def _abandon(self, key: Key, error: CommError) -> None:
         self._closed.add(key)
         waiter = self._waiting.pop(key)
         if not waiter.done():
@@ -282,7 +282,7 @@ class Mailbox(Generic[P]):
         elif self.extender is not None and (later_s := self.extender.extend(src, after_s)):
             self._timers[key] = loop.call_at(later_s, self._expire, key, timeout_s, later_s)
         else:
-            self._give_up(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
+            self._abandon(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
 
     def _is_coming(self, key: Key) -> bool:
         incoming = self._incoming.get(key)

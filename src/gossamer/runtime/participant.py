@@ -175,7 +175,7 @@ class Participant(ABC):
                 self._was_evicted = True
                 self._emit("out_of_sync", {"reason": str(error)})
                 if self._saves_and_ends or self.peer_id in self._newest_view().leaving:
-                    raise Interrupted("given up before it could end in order") from None
+                    raise Interrupted("evicted before it could end in order") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()
                 self.progress.round_started = -1  # or it would seem to take part already

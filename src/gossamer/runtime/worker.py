@@ -79,8 +79,8 @@ class Worker(Participant):
         before = self._cut_off
         self._cut_off = tuple(peer for peer in unreached if peer in there)
         return [
-            f"worker {self.peer_id} cannot reach worker {peer}: the run goes on around that link, "
-            f"or without one of the two"
+            f"worker {self.peer_id} cannot reach worker {peer}: the run continues around that "
+            f"link, or without one of the two"
             for peer in self._cut_off
             if peer not in before
         ]
@@ -173,7 +173,7 @@ class Worker(Participant):
         if self._out_of_sync is not None:
             raise self._out_of_sync
         if self._log.is_gone(self.peer_id):
-            raise OutOfSync(f"worker {self.peer_id} was given up by the others")
+            raise OutOfSync(f"worker {self.peer_id} was evicted by the others")
         await self._donor.at_boundary(ctx, state, self._newest_view)
 
     # -------------------------------------------------------------------------------------- joining

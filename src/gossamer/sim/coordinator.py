@@ -90,11 +90,13 @@ class SimCoordinator:
     @property
     def is_settled(self) -> bool:
         """Return whether all processes take part and are reachable, and no message is pending."""
-        seats = [seat for seat in self._run.membership.seats if seat.alive]
+        records = [record for record in self._run.membership.seats if record.alive]
         is_busy = self._is_away or self._sending or self._views_under_way
         is_busy = is_busy or bool(self._finished_unconfirmed() or self._to_drain)
         is_busy = is_busy or any(self._is_quiet(peer_id) for peer_id in self._connected)
-        return not is_busy and all(seat.attached and seat.phase == "running" for seat in seats)
+        return not is_busy and all(
+            record.attached and record.phase == "running" for record in records
+        )
 
     # ---------------------------------------------------------------------------------- restarts
 
@@ -150,19 +152,19 @@ class SimCoordinator:
             self._run.membership = Membership(plan, self._run.membership.run_id, now_s=now_s)
         self._store = None
         self._loses_store = False
-        for seat in self._run.membership.seats:
-            if seat.role == "syncer":  # they have no connection that could be lost
-                seat.attached = True
-                seat.settling = False
-                seat.suspicion = None
+        for record in self._run.membership.seats:
+            if record.role == "syncer":  # they have no connection that could be lost
+                record.attached = True
+                record.settling = False
+                record.suspicion = None
         for process in list(self._connected.values()):
             self._to_coordinator(process.peer_id, self._attach, process)
         self.commit()
 
     def _finished_unconfirmed(self) -> list[Connected]:
         """Return the finished processes that the membership does not yet know as finished."""
-        seats = self._run.membership.seats
-        confirmed = {seat.worker for seat in seats if seat.phase == "finished"}
+        records = self._run.membership.seats
+        confirmed = {record.worker for record in records if record.phase == "finished"}
         self._finished = [p for p in self._finished if p.peer_id in self._run.finished - confirmed]
         return self._finished
 
@@ -391,10 +393,10 @@ class SimCoordinator:
         self._views_under_way -= 1
         if self._connected.get(process.peer_id) is not process:
             return
-        peer_id, seats = process.peer_id, self._run.membership.seats
-        seat = seats[peer_id] if peer_id < len(seats) else None  # it may have lost its store
-        if seat and seat.incarnation == process.incarnation and seat.phase == "lost":
-            reason = f"worker {peer_id} was given up: {seat.reason}"
+        peer_id, records = process.peer_id, self._run.membership.seats
+        record = records[peer_id] if peer_id < len(records) else None  # it may have lost its store
+        if record and record.incarnation == process.incarnation and record.phase == "lost":
+            reason = f"worker {peer_id} was evicted: {record.reason}"
             process.on_evicted(OutOfSync(reason), process.incarnation)
         else:
             process.apply(view)
@@ -430,7 +432,7 @@ class SimCoordinator:
             return
         # Processes that are presumed alive must be pinged if that ends the run, or if all wait for
         # it.
-        is_needed = not self._connected or any(seat.settling for seat in membership.seats)
+        is_needed = not self._connected or any(record.settling for record in membership.seats)
         if self._loop.time() < membership.begins_at_s < math.inf:
             next_s = min(next_s, membership.begins_at_s)
             is_needed = True
@@ -456,9 +458,9 @@ class SimCoordinator:
             if not self._is_quiet(process.peer_id):
                 self._collect_report(process)
         resuming = self._run.in_method - self._run.processes  # each continues from its own boundary
-        for seat in self._run.membership.seats:
-            if seat.role == "syncer" or seat.worker in resuming:  # syncers return by themselves
-                seat.last_report_s = seat.last_progress_s = now_s
+        for record in self._run.membership.seats:
+            if record.role == "syncer" or record.worker in resuming:  # syncers return by themselves
+                record.last_report_s = record.last_progress_s = now_s
         self._run.membership.tick(now_s)
         self.commit()
 

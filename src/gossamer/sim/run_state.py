@@ -255,8 +255,8 @@ class RunState:
 
         An evicted worker may not know that yet, and still run its method.
         """
-        seats = self.membership.seats
-        return tuple(w for w in sorted(self.in_method) if seats[w].phase == "running")
+        records = self.membership.seats
+        return tuple(w for w in sorted(self.in_method) if records[w].phase == "running")
 
     def notify_syncers(self) -> None:
         """Wake the syncers, as a worker has joined or left."""

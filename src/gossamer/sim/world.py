@@ -98,7 +98,7 @@ class Simulation:
             raise RunFailed(f"all workers are lost {at}: {reason}") from None
         if self.state.membership.phase == "gathering":
             raise RunFailed(
-                f"all workers are lost {at}, and those that returned cannot go on: "
+                f"all workers are lost {at}, and those that returned cannot continue: "
                 f"{note_of(self.state.membership)}"
             ) from None
 

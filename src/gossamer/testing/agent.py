@@ -67,8 +67,8 @@ def hear(line: Connection) -> Any:
 class _Agent:
     """One transport, and the commands that are under way."""
 
-    def __init__(self, line: Connection, transport: GrpcTransport) -> None:
-        self._line = line
+    def __init__(self, connection: Connection, transport: GrpcTransport) -> None:
+        self._connection = connection
         self._transport = transport
         self._transfers: dict[int, Transfer] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -78,7 +78,7 @@ class _Agent:
         """Take commands, in a thread of its own."""
         try:
             while True:
-                self._loop.call_soon_threadsafe(self._do, *hear(self._line))
+                self._loop.call_soon_threadsafe(self._do, *hear(self._connection))
         except (EOFError, OSError):
             os._exit(1)  # whoever drives this is gone
 
@@ -99,7 +99,7 @@ class _Agent:
             work = getattr(self, f"_{what}")(*given)
             self._tasks[number] = self._loop.create_task(self._finish(number, work))
         # After the first step of a task that has just been made: it waits by then.
-        self._loop.call_soon(say, self._line, number, "begun", None)
+        self._loop.call_soon(say, self._connection, number, "begun", None)
 
     async def _finish(self, number: int, work: Any) -> None:
         how, result = "done", None
@@ -110,7 +110,7 @@ class _Agent:
         except asyncio.CancelledError:
             how, result = "failed", ("CommError", "the driver waits for it no longer")
         del self._tasks[number]
-        say(self._line, number, how, result)
+        say(self._connection, number, how, result)
 
     async def _recv(self, src: int, tag: Sequence[Any], timeout_s: float) -> Tensor:
         return await self._transport.recv(src, Tag(*tag), timeout_s)
@@ -131,7 +131,7 @@ class _Agent:
             raise CommError(f"tasks left over: {left}")
 
 
-async def _serve(line: Connection, options: dict[str, Any]) -> None:
+async def _serve(connection: Connection, options: dict[str, Any]) -> None:
     current = asyncio.current_task()
     assert current is not None
     current.set_name("agent")
@@ -145,16 +145,16 @@ async def _serve(line: Connection, options: dict[str, Any]) -> None:
         limits=Limits(**options["limits"]),
     )
     address = await transport.start()
-    agent = _Agent(line, transport)
-    say(line, os.getpid(), address)
+    agent = _Agent(connection, transport)
+    say(connection, os.getpid(), address)
     threading.Thread(target=agent.listen, daemon=True).start()
     await asyncio.Event().wait()  # it ends when its driver says so, or is gone
 
 
 def _be_agent(options: dict[str, Any]) -> None:
     enter_namespace(options["namespace"])
-    line: Connection = Client(options["socket"], "AF_UNIX")
-    asyncio.run(_serve(line, options))
+    connection: Connection = Client(options["socket"], "AF_UNIX")
+    asyncio.run(_serve(connection, options))
 
 
 def main() -> None:

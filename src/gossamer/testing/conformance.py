@@ -164,7 +164,7 @@ async def delivered_means_accepted(ends: Endpoints) -> None:
     """A receiver that timed out on a message refuses it, and the sender gets an error."""
     await expect_error(ends[1].recv(0, TAG, 0.05), TimedOut, "nothing came")
     await expect_error(
-        ends[0].send(1, TAG, torch.ones(3)).delivered(), LinkFailed, "refused: given up"
+        ends[0].send(1, TAG, torch.ones(3)).delivered(), LinkFailed, "refused: abandoned"
     )
     other = TAG._replace(part=1)
     await ends[0].send(1, other, torch.ones(3)).delivered()
@@ -255,7 +255,7 @@ async def cancel_before_it_left(ends: Endpoints) -> None:
     """Check that a message cancelled in the instant of sending is never taken."""
     transfer = ends[0].send(1, TAG, torch.ones(3))
     transfer.cancel()
-    await expect_error(transfer.delivered(), LinkFailed, "given up")
+    await expect_error(transfer.delivered(), LinkFailed, "abandoned")
     await expect_error(ends[1].recv(0, TAG, 0.05), (LinkFailed, TimedOut), "nothing comes of it")
 
 

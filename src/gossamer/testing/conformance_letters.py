@@ -103,7 +103,7 @@ async def an_older_one_is_taken_back(ends: LetterEnds) -> None:
         await asyncio.sleep(0.01)
     letter = await _next(there, 0, "a")
     # The first may have begun before there was a newer one.
-    expect(letter.step == 20, f"only the newest goes over the line, not {letter.step}")
+    expect(letter.step == 20, f"only the newest goes over the link, not {letter.step}")
     expect(bool((letter.payload == 20.0).all()), "and is its own")
 
 

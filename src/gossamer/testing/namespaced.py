@@ -69,7 +69,7 @@ class RemoteEnd(Transport):
     """
 
     def __init__(self, line: Connection) -> None:
-        self._line = line
+        self._connection = line
         self.pid, self.address = hear(line)
         self._number = 0
         self._begun: dict[int, Future[None]] = {}
@@ -80,7 +80,7 @@ class RemoteEnd(Transport):
     def _listen(self) -> None:
         with contextlib.suppress(EOFError, OSError):
             while True:
-                number, how, result = hear(self._line)
+                number, how, result = hear(self._connection)
                 if how == "begun":
                     self._begun.pop(number).set_result(None)
                     continue
@@ -93,7 +93,7 @@ class RemoteEnd(Transport):
                 else:
                     answer.set_result(result)
         self._gone.set()
-        self._line.close()
+        self._connection.close()
 
     def ask(self, what: str, *given: Any, answer: Answer | None = None) -> int:
         """Send a command to the agent, and return the number of the request."""
@@ -101,7 +101,7 @@ class RemoteEnd(Transport):
         begun = self._begun[number] = Future()
         if answer is not None:
             self._answers[number] = answer
-        say(self._line, number, what, *given)
+        say(self._connection, number, what, *given)
         begun.result(PATIENCE_S)
         return number
 

@@ -26,7 +26,7 @@ from gossamer.runtime.context import WorkerContext
 from harnesses.joining import PATIENCE_S, coordinator
 
 pytestmark = pytest.mark.filterwarnings(
-    "ignore:(going on with run|the coordinator holds run|the run is over|the final average)",
+    "ignore:(resuming run|the coordinator holds run|the run is over|the final average)",
     "ignore:worker . repeats an average",
 )
 

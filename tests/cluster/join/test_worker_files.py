@@ -196,4 +196,4 @@ def test_a_journal_that_cannot_be_written_is_said_once(tmp_path: Path) -> None:
     assert told == []
     for _ in range(2):
         journal.on_event("joined", {"round": 3})
-    assert len(told) == 1 and "the run goes on without it" in told[0]
+    assert len(told) == 1 and "the run continues without it" in told[0]

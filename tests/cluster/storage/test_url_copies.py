@@ -286,7 +286,7 @@ def test_a_url_that_does_not_answer_is_told_of(
 ) -> None:
     told, found = list[str](), Event()
     copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there", told)
-    monkeypatch.setattr(remote, "TOLD_EVERY_S", 0.01)
+    monkeypatch.setattr(remote, "WARN_EVERY_S", 0.01)
     monkeypatch.setattr(copy, "_fetch", lambda _: found.wait(20))
 
     def warn(text: str) -> None:

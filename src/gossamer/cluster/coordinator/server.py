@@ -429,7 +429,7 @@ class Coordinator:
         if run_id is not None and self._is_free_for(run_id):
             self._take_over(self._without_store(run_id), known=0)
             self._emit("restored", {"run_id": run_id, "worker": worker})
-            text = f"going on with run {run_id}, as this process has checkpoints of it"
+            text = f"resuming run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
         record = self.membership.join(request, now)
         self._reservations.end(record.worker)

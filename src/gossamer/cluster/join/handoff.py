@@ -16,7 +16,7 @@ from gossamer.runtime.participant import Stopped
 _log = logging.getLogger(__name__)
 
 
-class _Dismissed(Interrupted, SystemExit):
+class _Drained(Interrupted, SystemExit):
     """A stop or drain. Uncaught, it ends the program as it ends a command: without a traceback."""
 
     code = 130
@@ -46,7 +46,7 @@ class EndOfPart:
         if isinstance(self.error, Interrupted):
             message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
             _log.warning("interrupted: %s", message)
-            raise _Dismissed(message) from None
+            raise _Drained(message) from None
         if self.error is not None:
             raise self.error
 

@@ -324,7 +324,7 @@ class Run:
         """
         if self._has_reported_end:
             warnings.warn(
-                "the run is over, and this loop goes on for nothing: end it when `run.step` "
+                "the run is over, and this loop continues for nothing: end it when `run.step` "
                 "returns False",
                 stacklevel=2,
             )

@@ -230,7 +230,7 @@ class WorkerProcess(Process, Worker):
     def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""
         alone = (
-            ". The coordinator is out of reach too: this worker goes on when they are back; if the "
+            ". The coordinator is out of reach too: this worker resumes when they are back; if the "
             "run has ended, stop it"
         )
         for warning in self._newly_cut_off(self._transport.unreached):
@@ -344,7 +344,7 @@ class WorkerProcess(Process, Worker):
 
     async def _resume(self, round_index: int) -> MethodState:
         if self._checkpoints is None:
-            raise ConfigError("the run goes on from checkpoints, and this worker has none")
+            raise ConfigError("the run resumes from checkpoints, and this worker has none")
         checkpoints, replica = self._checkpoints, self._replica
 
         def load() -> MethodState:
@@ -369,7 +369,7 @@ class WorkerProcess(Process, Worker):
             kept = await self._in_thread("reading its own checkpoints", take_over)
             if kept is not None:
                 self._warn(
-                    f"the run goes on from round {entry.round}, before this worker's newest "
+                    f"the run resumes from round {entry.round}, before this worker's newest "
                     f"checkpoint, which is kept in {kept}"
                 )
         about = {"donor": entry.donor, "round": entry.round, "seconds": seconds}

@@ -67,7 +67,7 @@ def restart_warning(
     _, run, what = max(found)
     more = f" ({len(found) - 1} older runs beside it have some too)" if len(found) > 1 else ""
     return (
-        f"this run starts from round 0, but {run} has {what}{more}. To go on from them, stop all "
+        f"this run starts from round 0, but {run} has {what}{more}. To resume from them, stop all "
         f"processes, and start them again: the coordinator with a new --store, and the others with "
         f"{option.format(run)} and the indices that they had"
     )

@@ -45,7 +45,7 @@ class Journal:
         except (OSError, ValueError) as error:  # the latter: a damaged or unknown line
             if not self._has_failed:
                 self._has_failed = True
-                self._warn(f"cannot write {self.path}: {error}; the run goes on without it")
+                self._warn(f"cannot write {self.path}: {error}; the run continues without it")
 
     def _note(self, kind: str, fields: dict[str, Any]) -> None:
         if self._totals is None:

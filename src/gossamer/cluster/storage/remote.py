@@ -32,7 +32,7 @@ from gossamer.utils.checkpoint_folders import (
 )
 from gossamer.utils.urls import HIDDEN, split_query, without_secrets
 
-TOLD_EVERY_S = 30.0  # between warnings while a process waits for its copies
+WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
 METRICS = "metrics.jsonl"
 
@@ -113,7 +113,7 @@ class UrlCopy:
     async def settle(self) -> None:
         """Wait until all pushed files are copied, or the last copy has failed repeatedly."""
         ended = asyncio.get_running_loop().run_in_executor(None, self._finish)
-        while not (await asyncio.wait([ended], timeout=TOLD_EVERY_S))[0]:
+        while not (await asyncio.wait([ended], timeout=WARN_EVERY_S))[0]:
             self._warn(f"still copying to {self.url}; this process ends when that is done")
 
     def _finish(self) -> None:
@@ -230,7 +230,7 @@ class UrlCopy:
         if its bucket does not exist or it has a checkpoint of an unknown version.
         """
         fetched = self._thread.submit(self._store.attempt, lambda: self._fetch(damaged))
-        while not wait([fetched], timeout=TOLD_EVERY_S).done:
+        while not wait([fetched], timeout=WARN_EVERY_S).done:
             self._warn(f"still reading {self.url}; this process joins the run when that is done")
         error = fetched.exception()
         if error is None:

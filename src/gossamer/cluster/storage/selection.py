@@ -232,7 +232,7 @@ def _why_left_out(own: Sequence[SavedModel], chosen: Sequence[SavedModel]) -> st
         return "its files are of another run"
     known = [model for model in own if model.rounds is not None]
     if not known:
-        return "its result has no summary.json, which tells its round"
+        return "its result has no summary.json, which records its round"
     newest = max(known, key=lambda m: (m.generation or 0, m.rounds, m.is_final))
     if newest.rounds != used.rounds:
         return f"its newest model is of round {newest.rounds}"

@@ -241,7 +241,7 @@ class Inbox(Mailbox[IncomingMessage]):
         lost = LinkFailed(f"the link to worker {src} lets nothing through")
         for key in [k for k in self._waiting if k[0] == src and not self._is_coming(k)]:
             if self._waits_since[key] <= since:
-                self._give_up(key, lost)
+                self._abandon(key, lost)
 
     def begin_round(self, round_index: int) -> None:
         super().begin_round(round_index)
@@ -280,4 +280,4 @@ def refusal_of(entry: IncomingMessage) -> Refused:
         reason = Reason.GONE
     elif isinstance(error, PayloadCorrupt):
         reason = Reason.CHECKSUM
-    return Refused(reason, str(error) if error else "given up")
+    return Refused(reason, str(error) if error else "abandoned")

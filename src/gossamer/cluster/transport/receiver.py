@@ -179,7 +179,7 @@ class Receiver:
             raise Refused(Reason.SLOW, "no header in time") from None
         if not isinstance(frame, bytes):
             if context.cancelled():
-                raise Refused(Reason.WITHDRAWN, "its sender gave it up before it was sent")
+                raise Refused(Reason.WITHDRAWN, "its sender withdrew it before it was sent")
             raise Refused(Reason.TRUNCATED, "the stream ended before its header")
         self.counters.bytes_received += len(frame)
         return self._checked_header(frame, context)

@@ -162,7 +162,7 @@ class LetterContext(Context, Mail, Protocol):
 def with_letters(ctx: Context) -> LetterContext:
     """Return `ctx` as a `LetterContext`. Raises `ConfigError` if its runtime has no letters."""
     if not isinstance(ctx, LetterContext):
-        raise ConfigError("methods with a syncer need a world that has letters")
+        raise ConfigError("methods with a syncer need a runtime that has letters")
     return ctx
 
 
