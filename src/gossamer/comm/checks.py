@@ -2,7 +2,7 @@
 
 A tensor of the wrong shape or dtype, or with values that are not finite, counts as lost. With
 `norm_ratio_max` norms are compared too: averages scale down a contribution that is too long, and
-pairs and neighbours refuse it.
+pairs and neighbours refuse it. A process warns of the first invalid tensor from each peer.
 """
 
 from __future__ import annotations

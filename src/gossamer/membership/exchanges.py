@@ -2,6 +2,11 @@
 
 A failed exchange changes no sum, and later ones make up for it. But a run whose last exchanges all
 fail ends with models that have drifted apart, and their average may be worse than each of them.
+
+A result is *spoilt* if all exchanges of a worker have failed in the last three rounds that had any,
+or all between two groups, which only the coordinator can tell. Exchanges with workers that have
+left do not count. Such a worker writes its results with a `failure` in its summary, tells the
+coordinator, and raises `RunFailed`. The simulator only warns, since its faults are the experiment.
 """
 
 from __future__ import annotations

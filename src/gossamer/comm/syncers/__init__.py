@@ -7,6 +7,8 @@
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
 It saves its state after each merge and before it sends the result, and restarts from that state.
+After a stop each learner continues from its own newest checkpoint, and each syncer from its newest
+merge; a learner that is behind catches up as after a crash.
 
 May import the rest of `comm`, and what that may.
 """
