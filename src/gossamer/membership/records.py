@@ -1,7 +1,7 @@
 """The coordinator's record of each process, and its choice of donors and checkpoints.
 
 Records are indexed by peer id. The first ids are planned: the workers', and after them the
-syncers'. A method with syncers does not depend on the number of workers, so more can join at any
+syncers'. Where the method allows it (`Method.takes_newcomers`), more workers can join at any
 time. Their ids follow the syncers', and their records are added when a process asks for one.
 
 A resumed run goes back by one round at most (`choose_round`): older checkpoints may be those of

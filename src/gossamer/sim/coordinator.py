@@ -8,7 +8,7 @@ The coordinator may crash. All processes continue without it, and their messages
 return. It continues from its store or, where that is lost, from the newest view that a process has.
 
 Processes report at their boundaries. Between these the coordinator checks whether they are alive
-only when a lease would run out: a simulated run has no heartbeats.
+only when a lease would run out: a simulated run has no periodic reports.
 """
 
 from __future__ import annotations
