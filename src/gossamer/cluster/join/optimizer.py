@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from threading import get_ident
 from typing import Any, Protocol
 
@@ -50,10 +50,10 @@ class UserOptimizer:
         model: nn.Module | None = None,
         site: Site = ALONE,
     ) -> None:
-        self.optimizers = optimizers
+        self.optimizers = tuple(inner for given in optimizers for inner in _contained(given))
         self._model = model
         self._site = site
-        self._numbers = [GroupNumbers(optimizer) for optimizer in optimizers]
+        self._numbers = [GroupNumbers(optimizer) for optimizer in self.optimizers]
         self._is_unsendable = False  # the state cannot be sent
 
     @property
@@ -187,6 +187,16 @@ class UserOptimizer:
         for optimizer, given, numbers in zip(self.optimizers, states, self._numbers, strict=True):
             numbers.load(counted)
             optimizer.load_state_dict({**optimizer.state_dict(), "state": given})
+
+
+def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers in a container such as torchtitan's, or else the optimizer itself.
+
+    A container's state has a form of its own, and schedulers do not set the rates of its groups.
+    """
+    inner = list(optimizer) if isinstance(optimizer, Iterable) else []
+    is_container = inner and all(isinstance(own, torch.optim.Optimizer) for own in inner)
+    return inner if is_container else [optimizer]
 
 
 _INSIDE = "/"  # between the keys of nested mappings
