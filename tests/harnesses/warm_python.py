@@ -242,6 +242,7 @@ def end_as_python_does(program: Callable[[], None]) -> NoReturn:
     except SystemExit as asked:
         code = asked.code or 0
     except BaseException as error:  # noqa: BLE001 - Python itself does so at a program's end
+        sys.last_value = error
         sys.excepthook(type(error), error, error.__traceback__)
         code = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     if not isinstance(code, int):

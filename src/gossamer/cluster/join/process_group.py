@@ -193,7 +193,8 @@ class GroupSite:
         return total.tolist()
 
     def close(self) -> None:
-        if self._control is not None and self._is_everybody:
+        # A program without `run.finish` may have destroyed all groups before its end.
+        if self._control is not None and self._is_everybody and dist.is_initialized():
             dist.destroy_process_group(self._control)
             self._control = None
 

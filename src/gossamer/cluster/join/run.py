@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -105,7 +106,8 @@ def join(
 
     Start the coordinator with `gossamer coordinator --method NAME:... --workers N --rounds N`. All
     workers must build the same model, with the same frozen weights; this is checked. The others
-    begin with the first worker's parameters. Use the returned `Run` in a `with` statement.
+    begin with the first worker's parameters. Use the returned `Run` in a `with` statement, or call
+    its `start` and `finish`.
 
     A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
     state of another worker. Step the scheduler before `run.step`.
@@ -230,12 +232,17 @@ def _allowance_s(at_most: float | str) -> float:
     return seconds
 
 
+def _uncaught() -> BaseException | None:
+    """Return the last exception that Python has printed because nothing caught it."""
+    return getattr(sys, "last_value", None)
+
+
 class Run:
     """A worker's connection to a run, returned by `join`. Use it as a context manager.
 
     Entering the `with` waits until the run begins, or until the state of another worker has been
     copied. Leaving it before the run is over ends this worker with a warning, and the others
-    continue. It can be entered once.
+    continue. It can be entered once. `start` and `finish` do the same without a `with`.
     """
 
     _own: UserEngine
@@ -255,6 +262,7 @@ class Run:
         self._reserved: Reserved | None = None
         self._holder: socket.socket | None = None  # reserves the index while it is open
         self._is_inside = self._has_left = self._has_reported_end = False
+        self._at_exit = contextlib.ExitStack()  # ends a started run that was not finished
 
     def use(
         self, model: nn.Module, *, optimizer: Optimizers = None, scheduler: Schedulers = None
@@ -300,13 +308,47 @@ class Run:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._finish(error)
+
+    def start(self) -> Run:
+        """Enter the run without a `with`, and return it. Call `finish` after the training loop.
+
+        If the program ends before `finish`, the run is left then: with the uncaught exception,
+        which the coordinator is told, or with a warning if the run is not over.
+        """
+        self.__enter__()
+        self._at_exit.callback(self._finish_at_exit, os.getpid(), _uncaught())
+        # Functions of `atexit` run too late: Python first waits for the network thread.
+        threading._register_atexit(self._at_exit.close)  # type: ignore[attr-defined]
+        return self
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """Leave a run that `start` has entered, as the end of a `with` does; again, do nothing.
+
+        Args:
+            error: that has ended the training, if the program has caught one.
+
+        Raises `ConfigError` before `start`.
+        """
+        if self._has_left:
+            return
+        if not self._is_inside:
+            raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
+        self._finish(error)
+
+    def _finish_at_exit(self, pid: int, earlier: BaseException | None) -> None:
+        if os.getpid() == pid:  # a data loader's forked processes inherit this call
+            error = _uncaught()
+            self.finish(None if error is earlier else error)
+
+    def _finish(self, error: BaseException | None) -> None:
         is_early = error is None and self._site.speaks and not self.over
         self._leave(error)
         if is_early:
             warnings.warn(
                 f"this worker has left the run after {self.steps_completed} of {self.num_steps} "
                 f"steps, and the run continues without it; train until `run.step` returns False",
-                stacklevel=2,
+                stacklevel=3,
             )
 
     def step(self, loss: Tensor | float | None = None, *, num_samples: int = 0) -> bool:
@@ -441,6 +483,7 @@ class Run:
         Args:
             error: of the user's program, which is reported to the others.
         """
+        self._at_exit.pop_all()  # it would keep the model in memory until the program ends
         if self._result is not None and not self._result.done():
             self._begun.wait()
             assert self._loop is not None
