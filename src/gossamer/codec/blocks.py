@@ -2,26 +2,27 @@
 
 A payload is all scales, then all codes; within a byte the first value has the lowest bits. Each
 block is scaled by its largest magnitude, so that one outlier costs precision in its block only.
+
+On the CPU a long vector is worked on in pieces that stay in the cache, so that it passes through
+main memory once and not for each operation. Comparisons, `where` and indexing are kept away from
+single values: PyTorch takes several times as long for them as for arithmetic.
 """
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from gossamer.codec.base import (
-    LARGEST,
-    SMALLEST,
-    as_bytes,
-    check_encodable,
-    check_payload,
-    from_bytes,
-)
+from gossamer.codec.base import LARGEST, SMALLEST, check_encodable, check_payload, from_bytes
 
 _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
+_PIECE = 1 << 17  # values: large enough to hide the cost of a call, small enough for the L2 cache
 
 
 @dataclass(frozen=True)
@@ -45,8 +46,11 @@ class BlockCodec:
         """Return fp32 scales for blocks with these largest magnitudes, exact in `scale_dtype`."""
 
     @abstractmethod
-    def codes_of(self, rows: Tensor, scales: Tensor) -> Tensor:
-        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `scales` [blocks, 1]."""
+    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
+        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `scales` [blocks, 1].
+
+        `work` is contiguous scratch memory with the shape and type of `rows`.
+        """
 
     @abstractmethod
     def levels(self) -> Tensor:
@@ -59,15 +63,22 @@ class BlockCodec:
 
     def encode(self, values: Tensor) -> Tensor:
         """See `Codec`."""
+        values = values.detach()
         check_encodable(values, self, LARGEST)
         numel = values.numel()
+        payload = values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
         if values.is_meta or numel == 0:
-            return values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
-        rows = self._rows(values)
-        scales = self.scales_of(rows.abs().amax(dim=1, keepdim=True))
-        codes = _packed(self.codes_of(rows, scales).reshape(-1), self.bits)
-        kept = codes[: -(-numel * self.bits // 8)]
-        return torch.cat([as_bytes(scales.to(self.scale_dtype)), kept])
+            return payload
+        split = -(-numel // self.block) * self.scale_dtype.itemsize
+        all_scales = payload[:split].view(self.scale_dtype)
+        for piece, scales, codes in self._pieces(values, all_scales, payload[split:]):
+            rows = self._rows(piece)
+            work = rows.abs()
+            exact = self.scales_of(work.amax(dim=1, keepdim=True))
+            scales.copy_(exact.view(-1))
+            packed = _packed(self.codes_of(rows, exact, work).view(-1), self.bits)
+            codes.copy_(packed[: codes.numel()])
+        return payload
 
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`."""
@@ -75,15 +86,52 @@ class BlockCodec:
         check_payload(payload, numel, self)
         if out.is_meta or numel == 0:
             return
-        num_blocks = -(-numel // self.block)
-        split = num_blocks * self.scale_dtype.itemsize
-        scales = from_bytes(payload[:split], self.scale_dtype).float()
-        codes = _unpacked(payload[split:], self.bits)[:numel]
-        decoded = self.levels().to(out.device)[codes.int()]
-        whole = numel - numel % self.block
-        decoded[:whole].view(-1, self.block).mul_(scales[: whole // self.block, None])
-        decoded[whole:].mul_(scales[-1])
-        out.copy_(decoded)
+        split = -(-numel // self.block) * self.scale_dtype.itemsize
+        all_scales = from_bytes(payload[:split], self.scale_dtype).float()
+        for piece, scales, codes in self._pieces(out, all_scales, payload[split:]):
+            decoded = self._levels_of(codes)[: piece.numel()]
+            num_whole, rest = divmod(piece.numel(), self.block)
+            if num_whole:
+                decoded[: num_whole * self.block].view(-1, self.block).mul_(
+                    scales[:num_whole, None]
+                )
+            if rest:
+                decoded[-rest:].mul_(scales[-1])
+            piece.copy_(decoded)
+
+    def _pieces(
+        self, values: Tensor, scales: Tensor, codes: Tensor
+    ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yield views of a vector, its scales and its packed codes, cut between blocks.
+
+        Other devices than the CPU get all at once: there each operation is a kernel launch.
+        """
+        if values.numel() <= _PIECE or values.device.type != "cpu":
+            yield values, scales, codes
+            return
+        step = max(1, _PIECE // self.block)
+        block_bytes = self.block * self.bits // 8
+        for first in range(0, scales.numel(), step):
+            end = first + step
+            yield (
+                values[first * self.block : end * self.block],
+                scales[first:end],
+                codes[first * block_bytes : end * block_bytes],
+            )
+
+    def _levels_of(self, packed: Tensor) -> Tensor:
+        """Return the level of each code in these bytes, as a new flat fp32 tensor."""
+        table = self._levels_by_byte.to(packed.device)
+        return table.index_select(0, packed.int()).view(torch.float32).view(-1)
+
+    @cached_property
+    def _levels_by_byte(self) -> Tensor:
+        """For each of the 256 bytes, the fp32 levels of its codes."""
+        shifts = torch.arange(0, 8, self.bits, device="cpu")
+        codes = (torch.arange(256, device="cpu")[:, None] >> shifts) & ((1 << self.bits) - 1)
+        table = self.levels()[codes]
+        # Two levels as one number: looking up numbers is faster than looking up rows.
+        return table.view(torch.int64).view(-1) if self.bits == 4 else table
 
     def error_bound(self, values: Tensor) -> Tensor:
         """See `Codec`."""
@@ -120,19 +168,22 @@ class IntegerCodec(BlockCodec):
         return (1 << (self.bits - 1)) - 1 if self._has_zero else (1 << self.bits) - 1
 
     def scales_of(self, largest: Tensor) -> Tensor:
-        wanted = largest / self._top
-        scales = wanted.to(torch.bfloat16)
-        short = (scales.float() < wanted).to(torch.int16)  # the next bf16 up has the next bits
-        return (scales.view(torch.int16) + short).view(torch.bfloat16).float()
+        bits = (largest / self._top).view(torch.int32)
+        # A bf16 is the upper half of an fp32: any bit in the lower half carries into it.
+        return bits.add_(0xFFFF).bitwise_and_(~0xFFFF).view(torch.float32)
 
-    def codes_of(self, rows: Tensor, scales: Tensor) -> Tensor:
-        units = torch.where(scales > 0, rows / scales, 0.0)
+    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
+        units = torch.div(rows, torch.where(scales > 0, scales, math.inf), out=work)
         if self._has_zero:  # two's complement, in the lowest bits
-            nearest = units.round_().clamp_(-self._top, self._top).to(torch.int16)
-            return (nearest & ((1 << self.bits) - 1)).to(torch.uint8)
+            # Scales are rounded up, so no value rounds to more than the largest level.
+            nearest = units.round_().to(torch.int8).view(torch.uint8)
+            return nearest if self.bits == 8 else nearest.bitwise_and_((1 << self.bits) - 1)
         # Levels are odd: code c stands for 2 c - top. Zero has the code below it.
         codes = units.add_(self._top).mul_(0.5).add_(0.5).ceil_().sub_(1.0)
-        return codes.clamp_(0, self._top).to(torch.uint8)
+        return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8
+
+    def _levels_of(self, packed: Tensor) -> Tensor:
+        return packed.view(torch.int8).float() if self.bits == 8 else super()._levels_of(packed)
 
     def levels(self) -> Tensor:
         codes = torch.arange(1 << self.bits, device="cpu")
@@ -158,18 +209,22 @@ class E3M0Codec(BlockCodec):
     def scales_of(self, largest: Tensor) -> Tensor:
         return largest
 
-    def codes_of(self, rows: Tensor, scales: Tensor) -> Tensor:
-        units = torch.where(scales > 0, rows / scales, 0.0)
-        positive = self.levels()[:8].to(units.device)
-        middles = (positive[:-1] + positive[1:]) / 2
-        codes = torch.bucketize(units.abs(), middles, out_int32=True)
-        return (codes | (torch.signbit(units).int() << 3)).to(torch.uint8)
+    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
+        # The middles between levels are 2^-7, then 1.5 * 2^-6 .. 1.5 * 2^-1, and a tie goes down.
+        # So exponent and first mantissa bit decide, once the 22 bits below them are rounded up.
+        # They count half octaves: 240 up to 2^-7, 241 .. 243 for level 1, then two for each level.
+        bits = torch.div(rows, scales, out=work).view(torch.int32)
+        bits.add_((1 << 22) - 1).bitwise_right_shift_(22)
+        halves = bits.to(torch.uint8).clamp_(min=240).sub_(240)
+        codes = torch.maximum(halves >> 1, halves.clamp_(max=1))
+        signs = bits.bitwise_right_shift_(6).to(torch.uint8).bitwise_and_(8)
+        return codes.bitwise_or_(signs).mul_(scales > 0)  # a block of zeros has divided 0 by 0
 
     def levels(self) -> Tensor:
         positive = torch.cat(
             [torch.zeros(1, device="cpu"), torch.exp2(torch.arange(-6.0, 1.0, device="cpu"))]
         )
-        return torch.cat([positive, -positive])
+        return torch.cat([positive, -positive]).float()  # whatever the default type is
 
     def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
         return torch.maximum(rows.abs() / 3, scales * 2.0**-7)
@@ -177,19 +232,8 @@ class E3M0Codec(BlockCodec):
 
 def _packed(codes: Tensor, bits: int) -> Tensor:
     """Pack codes [n] into bytes; n is a multiple of 8."""
-    if bits == 8:
-        return codes
-    groups = codes.view(-1, 8 // bits)
-    packed = groups[:, 0].clone()
-    for position in range(1, 8 // bits):
-        packed |= groups[:, position] << (position * bits)
-    return packed
-
-
-def _unpacked(packed: Tensor, bits: int) -> Tensor:
-    """Unpack bytes into codes of `bits` each; the inverse of `_packed`."""
-    if bits == 8:
-        return packed
-    mask = (1 << bits) - 1
-    columns = [(packed >> (position * bits)) & mask for position in range(8 // bits)]
-    return torch.stack(columns, dim=1).reshape(-1)
+    while bits < 8:  # join neighbours: the first is the low byte of a little-endian int16
+        pairs = codes.view(torch.int16)
+        codes = (pairs >> (8 - bits)).bitwise_or_(pairs).to(torch.uint8)
+        bits *= 2
+    return codes

@@ -12,6 +12,7 @@ from gossamer.codec.base import LARGEST, as_bytes, check_encodable, check_payloa
 from gossamer.errors import EncodingError
 
 _INT32_MAX = 2**31 - 1
+_SAMPLE = 1 << 14  # values from which the smallest kept magnitude of a long vector is estimated
 
 
 @dataclass(frozen=True)
@@ -51,17 +52,21 @@ class TopKCodec:
         return torch.cat([as_bytes(indices.to(self._index_dtype(numel))), as_bytes(kept)])
 
     def _indices(self, magnitudes: Tensor) -> Tensor:
-        threshold = self._threshold(magnitudes)
-        is_kept = magnitudes > threshold
-        ties = torch.nonzero(magnitudes == threshold).reshape(-1)
-        num_missing = self.num_kept(magnitudes.numel()) - int(is_kept.sum())
-        is_kept[ties[:num_missing]] = True
-        return torch.nonzero(is_kept).reshape(-1)
+        """Return the indices that are kept, ascending.
 
-    def _threshold(self, magnitudes: Tensor) -> Tensor:
-        """The smallest magnitude that is kept."""
+        Selection is slow, so a sample of a long vector first gives a floor that about twice as
+        many values exceed as are kept. The result does not depend on it: if too few do, all
+        values are searched.
+        """
         numel = magnitudes.numel()
-        return magnitudes.kthvalue(numel - self.num_kept(numel) + 1).values
+        count = self.num_kept(numel)
+        if numel >= 8 * _SAMPLE and self.share <= 0.25:
+            sample = magnitudes[:: numel // _SAMPLE | 1]  # odd, so as to meet all columns
+            floor = _kth_largest(sample, 2 * self.num_kept(sample.numel()) + 8)
+            candidates = torch.nonzero(magnitudes > floor).reshape(-1)
+            if candidates.numel() >= count:
+                return candidates[_largest(magnitudes[candidates], count)]
+        return _largest(magnitudes, count)
 
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`. Indices that are not ascending, or too large, raise `EncodingError`."""
@@ -88,3 +93,16 @@ class TopKCodec:
         if values.dtype is torch.float64:
             rounded = (magnitudes * 2.0**-24).clamp_min(2.0**-150)
         return torch.where(is_kept, rounded, magnitudes)
+
+
+def _largest(magnitudes: Tensor, count: int) -> Tensor:
+    """Return the ascending indices of the `count` largest magnitudes; of equal ones the first."""
+    threshold = _kth_largest(magnitudes, count)
+    is_kept = magnitudes > threshold
+    ties = torch.nonzero(magnitudes == threshold).reshape(-1)
+    is_kept[ties[: count - int(is_kept.sum())]] = True
+    return torch.nonzero(is_kept).reshape(-1)
+
+
+def _kth_largest(magnitudes: Tensor, k: int) -> Tensor:
+    return magnitudes.kthvalue(magnitudes.numel() - k + 1).values
