@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import Tensor
 
-import gossamer as gm
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import (
@@ -404,12 +403,6 @@ def test_fedac_rests_where_its_schedule_has_ended_at_zero() -> None:
     ending = Training(learning_rate=LR, schedule_steps=K, final_learning_rate=0)
     once, longer = (run(FedAC(inner_steps=K), training=ending, rounds=r) for r in (1, 3))
     assert torch.equal(longer.parameters, once.parameters)
-
-
-def test_a_loop_of_ones_own_cannot_use_them() -> None:
-    model = TASK.build()
-    with pytest.raises(ConfigError, match=r"^local_mixvr makes its own steps from the gradients"):
-        gm.join("127.0.0.1:1", method=LocalMixVR(), model=model)
 
 
 def test_hyperparameters_that_do_not_fit_are_refused() -> None:

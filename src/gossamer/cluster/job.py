@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
@@ -55,6 +55,25 @@ class StepEngine(Protocol):
 
     def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor, /) -> Tensor:
         """Return the log-probabilities of the model with these values on the probe batch."""
+
+
+@runtime_checkable
+class GradientEngine(Protocol):
+    """The training of a method that makes its own steps: an `Engine`, or the user's closure."""
+
+    def learning_rate(self, replica: Replica, /) -> float:
+        """Return the learning rate of the next inner step."""
+
+    def gradients(
+        self,
+        replica: Replica,
+        points: Sequence[Tensor],
+        num_batches: int,
+        /,
+        *,
+        on_step: Callable[[], None],
+    ) -> tuple[list[Tensor], TrainReport]:
+        """Return the mean gradients [P] at `points` over the next batches."""
 
 
 class Work(Protocol):

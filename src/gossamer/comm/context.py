@@ -336,7 +336,7 @@ class Context(Outlet, Protocol):
 
         Raises:
             NonFiniteError: a loss or a gradient is not finite.
-            ConfigError: a point is no [P]; or the training loop is the user's own (`gm.join`).
+            ConfigError: a point is no [P]; or, with `gm.join`, `Method.makes_own_steps` is false.
         """
 
     async def predict(self) -> Tensor:

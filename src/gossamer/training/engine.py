@@ -247,12 +247,7 @@ class Engine:
 
     def check_points(self, points: Sequence[Tensor], num_batches: int) -> None:
         """Raise `ConfigError` where there are no points, one is not [P], or there is no batch."""
-        size = self.layout.numel
-        if not points or any(tuple(point.shape) != (size,) for point in points):
-            shapes = [list(point.shape) for point in points]
-            raise ConfigError(f"gradients: points of shape [{size}] needed; got shapes {shapes}")
-        if num_batches < 1:
-            raise ConfigError(f"gradients: num_batches must be at least 1, got {num_batches}")
+        check_points(points, num_batches, self.layout.numel)
 
     def gradients(
         self,
@@ -518,6 +513,15 @@ class Engine:
         self.attach(parameters, buffers, counters)
         named = self.model.state_dict().items()  # a module may keep something else there
         return {name: host_copy(value) for name, value in named if isinstance(value, Tensor)}
+
+
+def check_points(points: Sequence[Tensor], num_batches: int, size: int) -> None:
+    """Raise `ConfigError` where there are no points, one is not [size], or there is no batch."""
+    if not points or any(tuple(point.shape) != (size,) for point in points):
+        shapes = [list(point.shape) for point in points]
+        raise ConfigError(f"gradients: points of shape [{size}] needed; got shapes {shapes}")
+    if num_batches < 1:
+        raise ConfigError(f"gradients: num_batches must be at least 1, got {num_batches}")
 
 
 def _check_loss(loss: object) -> None:

@@ -56,6 +56,8 @@ class UserEngine:
     process has a network thread, and broadcasts its requests to the others.
     """
 
+    _values_type = UserParameters
+
     def __init__(
         self,
         model: nn.Module,
@@ -70,7 +72,7 @@ class UserEngine:
         self._predict = predict
         self.optimizer = optimizer
         self._schedule = schedule
-        self.values = UserParameters(model, master_weights, site)
+        self.values = self._values_type(model, master_weights, site)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
         self._turns = Handoff()

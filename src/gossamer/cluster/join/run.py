@@ -34,6 +34,7 @@ from torch import Tensor, nn
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.join.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
@@ -112,6 +113,9 @@ def join(
     A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
     state of another worker. Step the scheduler before `run.step`.
 
+    A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
+    `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
+
     The others continue without a worker that does no step within the run's deadline. Announce other
     work between two steps, and they wait for it:
 
@@ -162,6 +166,8 @@ def join(
     invalid rate, and for a scheduler without its optimizer.
     """
     _check_method(method)
+    if method.makes_own_steps:
+        _check_own_steps(method, site, master_weights, rejoin_moments)
     if grpc_environment.MAY_CRASH_FORKS:
         warnings.warn(
             "grpc was imported before gossamer, so processes that a data loader forks during the "
@@ -195,7 +201,11 @@ def join(
         events=ListenerThread(events),
     )
     together = site_of(site)
-    own = partial(UserEngine.of, site=together, predict=predict, master_weights=master_weights)
+    own = (
+        partial(ClosureEngine.for_method, method, site=together, predict=predict)
+        if method.makes_own_steps
+        else partial(UserEngine.of, site=together, predict=predict, master_weights=master_weights)
+    )
     run = Run(own, options, together)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
@@ -205,16 +215,47 @@ def join(
 
 def _check_method(method: Method) -> None:
     """Raise `ConfigError` for a method that cannot run around a user's training loop."""
-    if method.moments_are_shared or method.makes_own_steps:
-        uses = "makes its own steps from" if method.makes_own_steps else "averages"
+    if method.moments_are_shared:
         raise ConfigError(
-            f"{method.name} {uses} the gradients of each step, which stay in your training loop; "
+            f"{method.name} averages the gradients of each step, which stay in your training loop; "
             f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
         )
     if method.num_syncers:
         raise ConfigError(
             f"{method.name} has a syncer, which has to build the model itself: run it from a "
             f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
+        )
+
+
+def _check_own_steps(
+    method: Method, site: object, master_weights: object, rejoin_moments: Moments
+) -> None:
+    """Raise `ConfigError` for arguments that do not fit a method that makes its own steps."""
+    if site is not None:
+        raise ConfigError(
+            f"site: {method.name} takes its gradients from a closure, which works only in a worker "
+            f"of one process; leave `site=` out, and make each process a worker"
+        )
+    if master_weights is not None or rejoin_moments != "donor":
+        name = "rejoin_moments" if master_weights is None else "master_weights"
+        raise ConfigError(
+            f"{name}: {method.name} makes the steps itself, so the optimizer has no state; leave "
+            f"`{name}=` out"
+        )
+
+
+def _check_closure(method: Method, *, is_given: bool) -> None:
+    """Raise `ConfigError` unless `Run.step` has a closure exactly if the method needs one."""
+    if method.makes_own_steps and not is_given:
+        raise ConfigError(
+            f"run.step: {method.name} takes gradients at points of its own; in place of "
+            f"`optimizer.step()` call `run.step(closure)`, with a function that zeroes the "
+            f"gradients, computes the batch's loss, calls `backward` and returns the loss"
+        )
+    if is_given and not method.makes_own_steps:
+        raise ConfigError(
+            f"run.step: {method.name} takes no closure, as your optimizer makes the steps; call "
+            f"`run.step(optimizer.step(closure))`"
         )
 
 
@@ -351,11 +392,14 @@ class Run:
                 stacklevel=3,
             )
 
-    def step(self, loss: Tensor | float | None = None, *, num_samples: int = 0) -> bool:
+    def step(self, loss: Tensor | float | Closure | None = None, *, num_samples: int = 0) -> bool:
         """Count an inner step; at the end of a round, exchange results with the other workers.
 
         Args:
-            loss: of the step, for the reports.
+            loss: of the step, for the reports. For a method that makes its own steps, a closure
+                that zeroes the gradients, computes the loss of this step's batch, calls `backward`
+                and returns the loss. It is called once for each point at which the method needs a
+                gradient, with the same buffers and the same state of PyTorch's random generators.
             num_samples: what the step was trained on, for the totals.
 
         The processes of a site each pass their own: the mean loss and the sum of the samples count.
@@ -364,6 +408,7 @@ class Run:
         stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
+        _check_closure(self._options.method, is_given=callable(loss))
         if self._has_reported_end:
             warnings.warn(
                 "the run is over, and this loop continues for nothing: end it when `run.step` "
@@ -373,7 +418,11 @@ class Run:
         for warning in () if self.over else self._own.new_warnings():  # on all of a site
             if self._site.speaks:
                 self._options.events("warning", {"message": warning})
-        continues = self._own.step(float("nan") if loss is None else loss, num_samples)
+        if callable(loss):
+            assert isinstance(self._own, ClosureEngine)
+            continues = self._own.step_with(loss, num_samples)
+        else:
+            continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._options.events.pass_warnings_on()
         if continues:
             return True

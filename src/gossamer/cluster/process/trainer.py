@@ -23,14 +23,14 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossamer.cluster.job import StepEngine
+from gossamer.cluster.job import GradientEngine, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Busy
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import Sideline
-from gossamer.training.engine import Engine
+from gossamer.training.engine import Engine, check_points
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
@@ -230,11 +230,16 @@ class ThreadTrainer:
             )
         return self._engine
 
+    @property
+    def _gradients(self) -> GradientEngine:
+        """Return the engine for gradients at a method's points; raise `ConfigError` for none."""
+        return self._engine if isinstance(self._engine, GradientEngine) else self._own_steps
+
     def apply_gradient(self, gradient: Tensor) -> None:
         self._own_steps.apply_gradient(self._replica, gradient)
 
     def learning_rate(self) -> float:
-        return self._own_steps.learning_rate(self._replica)
+        return self._gradients.learning_rate(self._replica)
 
     async def _in_thread(self, work: Callable[[], R]) -> R:
         """Run numerics in the training thread."""
@@ -299,8 +304,8 @@ class ThreadTrainer:
     async def gradients(
         self, points: Sequence[Tensor], num_batches: int
     ) -> tuple[list[Tensor], TrainReport]:
-        engine = self._own_steps
-        engine.check_points(points, num_batches)
+        engine = self._gradients
+        check_points(points, num_batches, self._replica.layout.numel)
         held = [point.clone() for point in points]  # other tasks run while the thread works
         pacer = self._pacer()
         return await self._timed(

@@ -1,0 +1,296 @@
+"""The engine of `gm.join` for methods that make their own steps: a closure gives the gradients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.hooks import RemovableHandle
+
+from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.parameters import MasterWeights, UserParameters
+from gossamer.cluster.join.site import Site, is_same_memory
+from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.methods.base import Method
+from gossamer.training.devices import Generators
+from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.settings import Training
+from gossamer.utils.tensors import is_finite
+
+Closure = Callable[[], Tensor | float]
+
+_PLAIN_SGD = "`optimizer=torch.optim.SGD(model.parameters(), lr=...)`"
+
+
+class PointParameters(UserParameters):
+    """The values of a model that computes gradients at a method's points.
+
+    The model shares no memory with the flat vector, which only the method writes to.
+    """
+
+    def __init__(self, model: nn.Module, master_weights: MasterWeights | None, site: Site) -> None:
+        super().__init__(model, master_weights, site)
+        for own, _, flat in self._parameters():
+            if is_same_memory(own, flat.view(own.shape)):
+                own.data = own.data.clone()
+
+    def take(self) -> None:
+        """Copy the model's buffers to the flat vectors."""
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, self.floats, self.integers)
+
+    def evaluate(self, closure: Closure, points: Sequence[Tensor]) -> tuple[list[Tensor], float]:
+        """Return the closure's gradient [P] at each point, and its loss at the first one.
+
+        All calls begin with the same buffers and random state, and the buffers of the first one are
+        kept. Afterwards the model has the method's parameters again, also after an error.
+        """
+        owns = [own for own, _, _ in self._parameters()]
+        generators = [Generators(device) for device in dict.fromkeys(own.device for own in owns)]
+        drawn = [each.states() for each in generators]
+        self.take()
+        floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
+        gradients: list[Tensor] = []
+        losses: list[float] = []
+        try:
+            for point in points:
+                self._put(owns, point)
+                for each, states in zip(generators, drawn, strict=True):
+                    each.restore(states)
+                with torch.enable_grad():
+                    losses.append(_loss_of(closure()))
+                if not gradients:
+                    self._buffers.store(self.model, floats, integers)
+                gradients.append(self._gradient(owns))
+            self.floats.copy_(floats)
+            self.integers.copy_(integers)
+        finally:
+            self._put(owns, self.flat)
+        return gradients, losses[0]
+
+    def _put(self, owns: Sequence[Tensor], point: Tensor) -> None:
+        """Give the model the parameters `point` [P] and the stored buffers, and no gradients."""
+        for own, slot in zip(owns, self.layout.slots, strict=True):
+            own.detach().copy_(point[slot.offset : slot.end].view(slot.shape))
+            own.grad = None
+        self._buffers.load(self.model, self.floats, self.integers)
+        torch.clear_autocast_cache()  # it holds casts of the last point's weights
+
+    def _gradient(self, owns: Sequence[Tensor]) -> Tensor:
+        """Return the model's gradient [P]; 0 for parameters that the loss does not depend on."""
+        if all(own.grad is None for own in owns):
+            raise ConfigError(
+                "run.step: the closure has left no gradient in the model; it must call "
+                "`loss.backward()`, and zero the gradients before that, not after"
+            )
+        gradient = torch.zeros_like(self.flat)
+        for own, slot in zip(owns, self.layout.slots, strict=True):
+            if own.grad is not None:
+                gradient[slot.offset : slot.end].view(slot.shape).copy_(own.grad.to_dense())
+        return gradient
+
+
+def _loss_of(returned: object) -> float:
+    """Return the result of a closure as a number. Raises `ConfigError` if it is none."""
+    if isinstance(returned, Tensor) and returned.numel() == 1:
+        return float(returned.detach())
+    if isinstance(returned, int | float):
+        return float(returned)
+    raise ConfigError(
+        f"run.step: the closure must return the loss, one number; got {type(returned).__name__}"
+    )
+
+
+def _catch_up(given: object, steps_completed: int) -> None:
+    """Step each scheduler that counts steps, if it is one behind `steps_completed`."""
+    if isinstance(given, Iterable):  # a list, or torchtitan's container
+        for each in given:
+            _catch_up(each, steps_completed)
+        return
+    scheduler = getattr(given, "scheduler", given)  # of Accelerate's wrapper
+    if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+        return
+    state = scheduler.state_dict()
+    while "last_epoch" not in state and state.get("_schedulers"):  # `ChainedScheduler`
+        state = state["_schedulers"][0]
+    if state.get("last_epoch") == steps_completed - 1:
+        scheduler.step()
+
+
+class ClosureEngine(UserEngine):
+    """The engine of a user's loop whose steps the method makes.
+
+    A turn is one call of `Context.gradients`. The user's thread calls `step_with` once for each of
+    the turn's batches, which calls the closure once for each point. The user's optimizer never
+    steps: it only holds the learning rate, which the user's scheduler may change.
+    """
+
+    _values_type = PointParameters
+    values: PointParameters
+    _method: Method
+    _schedulers: Schedulers
+    _points: Sequence[Tensor] = ()
+    _sums: Sequence[Tensor] = ()  # of the turn's gradients at each point
+    _announced_rate: float | None = None  # what the method was told of the next step
+    _hooks: Sequence[RemovableHandle] = ()
+    _begins_again = False  # the run has gone back to its first step
+
+    @classmethod
+    def for_method(
+        cls,
+        method: Method,
+        model: nn.Module,
+        optimizer: Optimizers,
+        scheduler: Schedulers,
+        *,
+        predict: Predict | None,
+        site: Site,
+    ) -> ClosureEngine:
+        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
+        engine = cls.of(
+            model, optimizer, scheduler, predict=predict, master_weights=None, site=site
+        )
+        assert isinstance(engine, cls)
+        engine._method = method
+        engine._schedulers = scheduler
+        if engine.optimizer is not None:  # otherwise `Run.use` may still give one
+            engine._check_optimizer()
+        return engine
+
+    # --------------------------------------------------------------------------- the network thread
+
+    def learning_rate(self, replica: Replica) -> float:
+        """Return the rate of the next step; `step_with` checks that it still holds then."""
+        self._announced_rate = self._rate()
+        return self._announced_rate
+
+    def gradients(
+        self,
+        replica: Replica,
+        points: Sequence[Tensor],
+        num_batches: int,
+        on_step: Callable[[], None] | None = None,
+    ) -> tuple[list[Tensor], TrainReport]:
+        """Return the mean gradients [P] at `points` over the next batches of the user's loop."""
+        self._points = points
+        try:
+            report = self.train(replica, num_batches, on_step)
+            means = [total.div_(num_batches) for total in self._sums]
+        finally:
+            self._points = self._sums = ()
+        if not math.isfinite(report.loss) or not all(is_finite(mean) for mean in means):
+            raise NonFiniteError(
+                "gradient" if math.isfinite(report.loss) else "training loss",
+                worker=replica.worker,
+                step=replica.steps_completed - 1,
+                learning_rate=replica.learning_rate,
+            )
+        return means, report
+
+    # --------------------------------------------------------------------------- the user's thread
+
+    def begin(self) -> None:
+        """Read the model again, and refuse steps of the optimizer from now on."""
+        self._check_optimizer()
+        super().begin()
+        self._hooks = [own.register_step_pre_hook(self._refuse_step) for own in self._optimizers()]
+        for own in self._optimizers():  # or a scheduler warns that the optimizer has not stepped
+            vars(own)["_opt_called"] = True
+
+    def close(self) -> None:
+        """Stop watching the user's loop."""
+        super().close()
+        for hook in self._hooks:
+            hook.remove()
+
+    def step_with(self, closure: Closure, num_samples: int) -> bool:
+        """Add the gradients of one batch, and continue as `step` does."""
+        points = self._points
+        if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
+            return self.step(math.nan, num_samples)
+        if self._begins_again and self._schedule is not None:
+            self._schedule.load(self._first_schedule)  # the loop has stepped it since
+        self._begins_again = False
+        rate = self._rate()
+        if self._announced_rate not in (None, rate):
+            raise ConfigError(
+                f"{self._method.name} needs a step's learning rate before your loop begins that "
+                f"step, so with `gm.join` the rate must be constant; it has changed from "
+                f"{self._announced_rate:g} to {rate:g}. Remove the scheduler, or use a recipe"
+            )
+        gradients, loss = self.values.evaluate(closure, points)
+        self._announced_rate = None
+        if self._left == self._num_steps:
+            self._sums = gradients
+        else:
+            for total, gradient in zip(self._sums, gradients, strict=False):  # none after the end
+                total.add_(gradient)
+        del points, gradients  # `step` may wait for a whole exchange
+        return self.step(loss, num_samples)
+
+    def _load_state(self, command: dict[str, Any]) -> None:
+        super()._load_state(command)
+        if self._schedule is None or command["schedule"] is None:
+            return
+        if self._has_stepped:
+            self._begins_again = command["steps_completed"] == 0
+        else:  # the state is from within `run.step`, and this loop begins before that call
+            _catch_up(self._schedulers, command["steps_completed"])
+
+    def _optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the user's optimizers, without the wrapper of Accelerate."""
+        given = () if self.optimizer is None else self.optimizer.optimizers
+        return [getattr(own, "optimizer", own) for own in given]
+
+    def _refuse_step(self, *_: object) -> None:
+        raise ConfigError(
+            f"{self._method.name} makes the steps itself, in `run.step(closure)`; remove "
+            f"`optimizer.step()` from your loop"
+        )
+
+    def _check_optimizer(self) -> None:
+        """Raise `ConfigError` unless the optimizer describes the steps that the method makes."""
+        name = self._method.name
+        if self.optimizer is None:
+            raise ConfigError(
+                f"{name} takes its learning rate from an optimizer; give {_PLAIN_SGD}"
+            )
+        if unknown := self.optimizer.unknown():
+            raise ConfigError(
+                f"{name} trains all parameters that are not frozen, and the optimizer lacks "
+                f"{unknown[0]!r}; add it, or freeze it (`requires_grad_(False)`) before `gm.join`"
+            )
+        known = {id(parameter) for parameter in self.values.model.parameters()}
+        groups = [group for own in self._optimizers() for group in own.param_groups]
+        if any(id(parameter) not in known for group in groups for parameter in group["params"]):
+            raise ConfigError(
+                f"{name} trains only the model's parameters, and the optimizer has others too; "
+                f"make them a part of `model=`"
+            )
+        if (rate := self._rate()) > 0:
+            self._method.validate_training(Training(learning_rate=rate))
+
+    def _rate(self) -> float:
+        """Return the learning rate. Raises `ConfigError` for a setting that would be ignored."""
+        ignored: list[str] = []
+        rates: set[float] = set()
+        for own in self._optimizers():
+            if not isinstance(own, torch.optim.SGD):
+                ignored.append(type(own).__name__)
+                break
+            for group in own.param_groups:
+                rates.add(float(group["lr"]))
+                names = ("momentum", "weight_decay", "maximize")
+                ignored += [f"{name}={group[name]}" for name in names if group[name]]
+        if len(rates) > 1:
+            ignored.append(f"different learning rates, {min(rates):g} and {max(rates):g},")
+        if ignored:
+            raise ConfigError(
+                f"optimizer: {ignored[0]} would be ignored: {self._method.name} makes the steps "
+                f"itself, and takes only one learning rate; give {_PLAIN_SGD}"
+            )
+        return rates.pop()
