@@ -40,6 +40,7 @@ from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
 from gossamer.migrations.recipes import upgrade_method
+from gossamer.training.decoder import PAPER_SUBSET
 from gossamer.utils.class_loading import load_class
 
 METHODS: dict[str, type[Method]] = {
@@ -77,9 +78,6 @@ METHODS: dict[str, type[Method]] = {
 
 # Kept for the runs and recipes of earlier releases, and not offered for new ones.
 FORMER_METHODS: dict[str, type[Method]] = {FirstGASLoC.name: FirstGASLoC}
-
-# The subset of the paper: embedding, head and the first two layers, 43 % of its 1.5B model.
-PAPER_SUBSET = ["embedding", "head", "layers.0", "layers.1"]
 
 PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
     "GlobalM1": ("factored_gossip", {"mix1": "global", "mix2": "none"}),

@@ -68,6 +68,7 @@ from gossamer.comm.shown import check_finite
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.outer.nesterov import nesterov_step_
+from gossamer.training.decoder import select_subset
 from gossamer.training.layout import ParameterLayout, gather, scatter
 from gossamer.training.replica import Replica
 
@@ -147,7 +148,7 @@ class FactoredGossip(Method):
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         if self.mix2_subset is not None:
-            layout.select(self.mix2_subset)
+            select_subset(layout, self.mix2_subset)
 
     def needs_numerics(self) -> str | None:
         if self.js_threshold is None:
@@ -217,7 +218,7 @@ class FactoredGossip(Method):
         if self.mix2_subset is None:
             await self._mix(ctx, round_, "mix2", self.mix2, delta)
             return
-        slices = ctx.replica.layout.select(self.mix2_subset)
+        slices = select_subset(ctx.replica.layout, self.mix2_subset)
         subset = await ctx.compute(gather, delta, slices)
         await self._mix(ctx, round_, "mix2", self.mix2, subset)
         await ctx.compute(scatter, delta, slices, subset)

@@ -13,6 +13,7 @@ from typing import Literal
 
 from gossamer.errors import ConfigError
 from gossamer.training.blocks import blocks_of
+from gossamer.training.decoder import decoder_of
 from gossamer.training.layout import ParameterLayout, Slot, merge
 
 Scheme = Literal["balanced", "layer", "strided"]
@@ -64,7 +65,10 @@ def fragments_of(
     """
     if count < 1:
         raise ConfigError(f"fragments: at least 1 is needed; got {count}")
-    units = most_fragments(layout, scheme=scheme)
+    layers = [] if scheme == "balanced" else _layers(layout)
+    if 0 < len(layers) < count:  # only then: stored runs depend on the fragments of whole blocks
+        layers = _split_at_layers(layers, layout)
+    units = len(layers or layout.slots)
     if units < count:
         what = "tensors" if scheme == "balanced" else "layers"
         raise ConfigError(
@@ -74,13 +78,13 @@ def fragments_of(
         groups = _packed(layout.slots, count)
     else:
         groups = [[] for _ in range(count)]
-        for position, layer in enumerate(_layers(layout)):
+        for position, layer in enumerate(layers):
             groups[position % count if scheme == "strided" else position * count // units] += layer
     return tuple(_fragment(index, group) for index, group in enumerate(groups))
 
 
 def most_fragments(layout: ParameterLayout, *, scheme: Scheme = "balanced") -> int:
-    """Return the largest `count` that `fragments_of` takes."""
+    """Return the largest `count` for which `fragments_of` splits no tensor or block."""
     return len(layout.slots if scheme == "balanced" else _layers(layout))
 
 
@@ -90,6 +94,19 @@ def _layers(layout: ParameterLayout) -> list[list[Slot]]:
         [s for s in layout.slots if any(b.start <= s.offset and s.end <= b.stop for b in slices)]
         for slices in (block.slices for block in blocks_of(layout))
     ]
+
+
+def _split_at_layers(blocks: list[list[Slot]], layout: ParameterLayout) -> list[list[Slot]]:
+    """Split a block that holds several layers of a decoder, as nested `nn.Sequential`s give."""
+    decoder = decoder_of(layout)
+    if decoder is None:
+        return blocks
+    numbers = {slot.name: number for number, slots in decoder.layers.items() for slot in slots}
+    parts: dict[tuple[int, int | None], list[Slot]] = {}
+    for position, block in enumerate(blocks):
+        for slot in block:
+            parts.setdefault((position, numbers.get(slot.name)), []).append(slot)
+    return list(parts.values())
 
 
 def _packed(slots: Sequence[Slot], count: int) -> list[list[Slot]]:

@@ -2,6 +2,7 @@
 
 - `task`: the protocol that a task implements; `settings`: the recipe's `[train]` section.
 - `layout`, `buffers`, `replica`: a model's state as flat vectors.
+- `blocks`, `decoder`: the parts of a model, found from its layout.
 - `engine`: inner steps and evaluation; `batched`: the same for many replicas in one pass.
 - `optimizers`, `devices`, `batches`, `generate`: inner optimizers, devices, batches, text sampling.
 

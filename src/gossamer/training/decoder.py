@@ -1,0 +1,159 @@
+"""The embedding, layers and head of a decoder, whatever the model calls them.
+
+Only names, shapes and the order of the tensors are looked at, so no model is needed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from gossamer.errors import ConfigError
+from gossamer.training.layout import ParameterLayout, Slot, merge
+
+# The subset of the paper: embedding, head and the first two layers, 43 % of its 1.5B model.
+PAPER_SUBSET = ["embedding", "head", "layers.0", "layers.1"]
+
+_HEAD = re.compile(r"(?<![a-z])(head|out|output|unembed[a-z]*|classifier|score)(?![a-z])")
+_EMBEDDING = re.compile(r"emb|wte|wpe")
+_LAYERS = frozenset({"layers", "blocks", "h"})
+
+_Path = tuple[str, ...]
+_Stack = dict[int, list[Slot]]  # the tensors of each layer, by its number
+
+
+@dataclass(frozen=True)
+class Decoder:
+    """The trainable tensors of a decoder's parts. A frozen embedding or head has none."""
+
+    embedding: tuple[Slot, ...]  # of tokens and of positions
+    head: tuple[Slot, ...]  # a tied matrix is in both
+    layers: dict[int, tuple[Slot, ...]]  # by their numbers in the model, ascending
+
+
+def decoder_of(layout: ParameterLayout) -> Decoder | None:
+    """Return the parts of a decoder, or None if the model has another structure.
+
+    The layers are the numbered list of modules with the most parameters. Matrices outside such
+    lists are the embedding if they come before the layers, and else the head, unless their names
+    say otherwise. The final norm is in no part.
+    """
+    stacks = _stacks(layout)
+    if not stacks:
+        return None
+    path = max(stacks, key=lambda p: (sum(s.numel for s in _slots(stacks[p])), -len(p)))
+    inside = _slots(stacks[path])
+    if any(len(slot.shape) > 3 for slot in inside):  # convolutions of images
+        return None
+    start = min(slot.offset for slot in inside)
+    stacked = {slot.name for stack in stacks.values() for slot in _slots(stack)}
+    outside = {slot.name: slot for slot in layout.slots if slot.name not in stacked}
+    embedding: list[Slot] = []
+    head: list[Slot] = []
+    has_table = False
+    for slot in outside.values():
+        if len(slot.shape) < 2:
+            continue
+        bias = outside.get(slot.name.removesuffix("weight") + "bias")
+        module = [slot] if bias is None else [slot, bias]
+        if slot.aliases:
+            embedding.append(slot)
+            head += module
+            biases = (name.removesuffix("weight") + "bias" for name in slot.aliases)
+            head += [outside[name] for name in biases if name in outside]
+            has_table = True
+        elif _is_head(slot, path, start):
+            head += module
+        else:
+            embedding += module
+            has_table |= len(slot.shape) == 2 and bias is None
+    if embedding and not has_table:  # the input is features or pixels, not tokens
+        return None
+    layers = {number: tuple(slots) for number, slots in sorted(stacks[path].items())}
+    return Decoder(tuple(embedding), tuple(head), layers)
+
+
+def select_subset(layout: ParameterLayout, patterns: Sequence[str]) -> tuple[slice, ...]:
+    """Return the slices of a subset: as `layout.select`, and by structure where names fail.
+
+    "embedding", "head" and "layers.N" are those parts of a decoder if no tensor has that name.
+    `PAPER_SUBSET` takes what is trained of embedding and head, and the first two trained layers.
+    Raises `ConfigError` for a pattern that selects nothing.
+    """
+    unmatched = [p for p in patterns if not any(slot.matches(p) for slot in layout.slots)]
+    if not unmatched:
+        return layout.select(patterns)
+    decoder = decoder_of(layout)
+    if set(patterns) == set(PAPER_SUBSET):
+        if decoder is None:
+            raise ConfigError(
+                "the subset of embedding, head and first two layers needs a decoder with a "
+                "numbered list of layers, and this model is none; set mix2_subset to names of its "
+                f"tensors, such as {layout.names[0]!r}, or use GlobalM1LocalM2, which mixes all"
+            )
+        return _slices(layout, [decoder.embedding, decoder.head, *[*decoder.layers.values()][:2]])
+    parts: dict[str, tuple[Slot, ...]] = {}
+    if decoder is not None:
+        parts = {"embedding": decoder.embedding, "head": decoder.head}
+        parts |= {f"layers.{number}": slots for number, slots in decoder.layers.items()}
+    layout.select([p for p in unmatched if not parts.get(p)])  # refuses them, with a hint
+    named = [slot for slot in layout.slots if any(slot.matches(p) for p in patterns)]
+    return _slices(layout, [named, *(parts[p] for p in unmatched)])
+
+
+def _slices(layout: ParameterLayout, parts: Sequence[Sequence[Slot]]) -> tuple[slice, ...]:
+    names = {slot.name for part in parts for slot in part}
+    return merge(slice(slot.offset, slot.end) for slot in layout.slots if slot.name in names)
+
+
+def _slots(stack: _Stack) -> list[Slot]:
+    return [slot for layer in stack.values() for slot in layer]
+
+
+def _stacks(layout: ParameterLayout) -> dict[_Path, _Stack]:
+    """Return the layers of each numbered list of modules that has any, by the list's path."""
+    lists: dict[_Path, _Stack] = {}
+    for slot in layout.slots:
+        path = tuple(slot.name.split("."))
+        for depth, part in enumerate(path[:-1]):
+            if part.isdecimal():
+                lists.setdefault(path[:depth], {}).setdefault(int(part), []).append(slot)
+    outer = {p[:depth] for p, inner in lists.items() if len(inner) > 1 for depth in range(len(p))}
+    stacks = {path: _layers_among(lists[path], path, path in outer) for path in lists}
+    return {path: stack for path, stack in stacks.items() if stack}
+
+
+def _layers_among(members: _Stack, path: _Path, holds_lists: bool) -> _Stack:
+    """Return the members of a list that are layers: an `nn.Sequential` may hold a whole model.
+
+    A layer has modules or several matrices. Where members repeat, a first or last one that has
+    no tensor's name in common with another is no layer. Where none does, a list that holds
+    further lists is only a wrapper, unless it is named as layers are (one layer with experts).
+    """
+    names = {
+        number: {slot.name.split(".", len(path) + 1)[-1] for slot in slots}
+        for number, slots in sorted(members.items())
+    }
+    numbers = [
+        number
+        for number in names
+        if any("." in name for name in names[number])
+        or sum(len(slot.shape) > 1 for slot in members[number]) > 1
+    ]
+    counts = Counter(name for number in numbers for name in names[number])
+    repeated = [n for n in numbers if any(counts[name] > 1 for name in names[n])]
+    if repeated:
+        return {n: members[n] for n in numbers if repeated[0] <= n <= repeated[-1]}
+    if holds_lists and _LAYERS.isdisjoint(path[-1:]):
+        return {}
+    return {n: members[n] for n in numbers}
+
+
+def _is_head(slot: Slot, layers_path: _Path, layers_offset: int) -> bool:
+    """Return whether a matrix outside the layers belongs to the head, and not the embedding."""
+    own_name = ".".join(part for part in slot.name.split(".") if part not in layers_path).lower()
+    if _HEAD.search(own_name):
+        return True
+    return not _EMBEDDING.search(own_name) and slot.offset > layers_offset
