@@ -25,7 +25,7 @@ _Stack = dict[int, list[Slot]]  # the tensors of each layer, by its number
 
 
 @dataclass(frozen=True)
-class Decoder:
+class DecoderParts:
     """The trainable tensors of a decoder's parts. A frozen embedding or head has none."""
 
     embedding: tuple[Slot, ...]  # of tokens and of positions
@@ -33,7 +33,7 @@ class Decoder:
     layers: dict[int, tuple[Slot, ...]]  # by their numbers in the model, ascending
 
 
-def decoder_of(layout: ParameterLayout) -> Decoder | None:
+def decoder_of(layout: ParameterLayout) -> DecoderParts | None:
     """Return the parts of a decoder, or None if the model has another structure.
 
     The layers are the numbered list of modules with the most parameters. Matrices outside such
@@ -72,7 +72,7 @@ def decoder_of(layout: ParameterLayout) -> Decoder | None:
     if embedding and not has_table:  # the input is features or pixels, not tokens
         return None
     layers = {number: tuple(slots) for number, slots in sorted(stacks[path].items())}
-    return Decoder(tuple(embedding), tuple(head), layers)
+    return DecoderParts(tuple(embedding), tuple(head), layers)
 
 
 def select_subset(layout: ParameterLayout, patterns: Sequence[str]) -> tuple[slice, ...]:
