@@ -16,7 +16,7 @@ import gossamer as gm
 from gossamer.errors import ConfigError
 from gossamer.methods import PAPER_SUBSET, build_method
 from gossamer.mixing.fragments import fragments_of
-from gossamer.training.decoder import select_subset
+from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, coordinator
 

@@ -40,7 +40,7 @@ from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
 from gossamer.migrations.recipes import upgrade_method
-from gossamer.training.decoder import PAPER_SUBSET
+from gossamer.mixing.subsets import PAPER_SUBSET
 from gossamer.utils.class_loading import load_class
 
 METHODS: dict[str, type[Method]] = {

@@ -67,8 +67,8 @@ from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.shown import check_finite
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
+from gossamer.mixing.subsets import select_subset
 from gossamer.outer.nesterov import nesterov_step_
-from gossamer.training.decoder import select_subset
 from gossamer.training.layout import ParameterLayout, gather, scatter
 from gossamer.training.replica import Replica
 

@@ -5,6 +5,7 @@
 - `matrices`, `spectra`, `consensus`: mixing matrices, and how fast they shrink disagreement.
 - `merge`: plain and weighted means.
 - `fragments`, `schedule`: the parts of a model, and when each is due.
+- `subsets`: the tensors that a partial mix takes.
 
 May import `training`, `settings`, `utils` and `errors`.
 """
