@@ -12,19 +12,24 @@ from gossamer.errors import RunFailed
 KIND = "final"
 
 
-async def average_replicas(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
+async def average_replicas(
+    ctx: Context, round_: Round, has_drifted: bool, num_peers: int | None = None
+) -> tuple[int, ...]:
     """Give all members the mean of their parameters and float buffers, and their largest counters.
 
     All that return hold the same bits. An average that loses a member is repeated without it.
 
     Args:
         has_drifted: this worker has stopped mixing. Its parameters count only if all have.
+        num_peers: of the run, if workers may have joined that were not planned.
 
     Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,
     and `RunFailed` if only workers that have drifted are left.
     """
     replica = ctx.replica
-    round_, workers = await _average_parameters(ctx, round_, has_drifted)
+    round_, workers = await _average_parameters(
+        ctx, round_, has_drifted, num_peers or ctx.num_workers
+    )
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if replica.buffers.numel():
@@ -38,11 +43,11 @@ async def average_replicas(ctx: Context, round_: Round, has_drifted: bool) -> tu
 
 
 async def _average_parameters(
-    ctx: Context, round_: Round, has_drifted: bool
+    ctx: Context, round_: Round, has_drifted: bool, num_peers: int
 ) -> tuple[Round, tuple[int, ...]]:
     """Return the round with the members that are left, and the workers that are in the mean."""
     parameters = ctx.replica.parameters
-    flags = parameters.new_zeros(ctx.num_workers)
+    flags = parameters.new_zeros(num_peers)
     flags[ctx.worker] = not has_drifted
     round_ = await all_reduce_until_complete(ctx, round_, KIND, flags)
     sound = [w for w in round_.members.workers if flags[w] > 0] or round_.members.workers

@@ -198,7 +198,7 @@ def _coordinated(
     from gossamer.deployment import job_of
 
     if recipe is None:
-        return _of_user_loops(method, workers, rounds, changes)
+        return user_loops_of(method, workers, rounds, changes)
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     loaded = load_cluster_recipe(recipe, changes)
@@ -227,7 +227,7 @@ def _worker_command(
     return gossamer_command("worker", recipe, "--join", joined, *options)
 
 
-def _of_user_loops(
+def user_loops_of(
     method: str | None, workers: int | None, rounds: int | None, changes: list[str]
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the settings and the configuration of a run of users' own training loops."""
@@ -356,16 +356,21 @@ def _check_index(recipe: Recipe, index: int | None) -> None:
     raise ConfigError(f"--index {index}: the recipe has {workers} workers, from 0 on; {more}")
 
 
-def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
-    """Prepare this process, and return the run's recipe. Raises `ConfigError`."""
+def set_up_process(out: Path) -> None:
+    """Set up this process's log and memory, and check its folder. Raises `ConfigError`."""
     _log_with_times()
     require_cluster_extra()
-    import torch
-
     from gossamer.utils.host_memory import return_freed_memory
 
     return_freed_memory()
     _check_writable(out)
+
+
+def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
+    """Prepare this process, and return the run's recipe. Raises `ConfigError`."""
+    set_up_process(out)
+    import torch
+
     recipe = load_cluster_recipe(path, changes)
     for note in filter(None, (of_the_coordinator(changes), unplayed(recipe))):
         print_note(note)

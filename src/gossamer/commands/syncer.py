@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, RecipeArgument, SetOption
+from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption
 from gossamer.commands.processes import (
     AdvertiseOption,
     CertsOption,
@@ -19,12 +19,24 @@ from gossamer.commands.processes import (
     event_sink,
     prepare_process,
     run_process,
+    set_up_process,
+    user_loops_of,
 )
+from gossamer.errors import ConfigError
 
 
 def syncer(
-    recipe: RecipeArgument,
+    recipe: OptionalRecipeArgument = None,
     *,
+    method: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME[:KEY=VALUE,...]",
+            help="Without a RECIPE: the method of programs that call `gossamer.join`.",
+        ),
+    ] = None,
+    workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
+    rounds: Annotated[int | None, typer.Option(help="With --method: number of rounds.")] = None,
     join: JoinOption = None,
     index: Annotated[
         int | None,
@@ -52,13 +64,25 @@ def syncer(
     An example is decoupled_diloco. The syncer saves each result before it sends it. If it fails,
     the workers continue. Start it again with the same folder.
 
+    Without a RECIPE, give it the coordinator's --method, --workers, --rounds and --set. It then
+    gets the model's layout and first values from a worker.
+
     Examples:
 
         gossamer syncer my.toml --join 10.0.0.1:7700 --certs certs --listen 10.0.0.9:7701
+
+        gossamer syncer --method decoupled_diloco --workers 2 --rounds 20 --join 127.0.0.1:7700
     """
-    loaded = prepare_process(recipe, changes or [], out=out)
+    if recipe is None:
+        set_up_process(out)
+        loaded, _ = user_loops_of(method, workers, rounds, changes or [])
+    elif (method, workers, rounds) != (None, None, None):
+        raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
+    else:
+        loaded = prepare_process(recipe, changes or [], out=out)
     from gossamer.cluster.process.syncer import SyncerProcess
-    from gossamer.deployment import job_of
+    from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
+    from gossamer.deployment import job_of, settings_of
 
     index, link = connection_of(
         loaded,
@@ -70,7 +94,11 @@ def syncer(
         advertise=advertise,
         rate=rate,
     )
-    process = SyncerProcess(
-        job_of(loaded), link, folder=out, index=index or 0, events=event_sink(tied=tied)
-    )
+    events = event_sink(tied=tied)
+    process: SyncerProcess
+    if recipe is None:
+        job = UserSyncerJob(loaded.method, loaded.train, settings_of(loaded))
+        process = UserSyncerProcess(job, link, folder=out, index=index or 0, events=events)
+    else:
+        process = SyncerProcess(job_of(loaded), link, folder=out, index=index or 0, events=events)
     run_process(process, link.coordinator, tied=tied, json=json)

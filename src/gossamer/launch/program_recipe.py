@@ -44,7 +44,7 @@ def of_user_loops(
         changes: KEY=VALUE of settings that are `allowed`.
         base: the folder that paths in them begin at.
 
-    Raises `ConfigError` for others, and for a method that needs to know the model.
+    Raises `ConfigError` for others.
     """
     from gossamer.cluster.job import user_configuration
     from gossamer.deployment import settings_of
@@ -65,8 +65,4 @@ def of_user_loops(
     }
     common = build_recipe(apply_overrides(tables, list(changes)), base=base)
     recipe = variant(common, method, base=base)
-    if recipe.method.num_syncers:
-        raise ConfigError(
-            f"{recipe.method.name} needs a syncer, which must know the model; use a RECIPE"
-        )
     return recipe, user_configuration(recipe.method, recipe.train, settings_of(recipe))

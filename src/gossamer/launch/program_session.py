@@ -16,11 +16,11 @@ from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
-from gossamer.launch.programs import Program, SiteProgram
+from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.session import Session, follow
-from gossamer.membership.protocol import Status
+from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import (
@@ -33,7 +33,7 @@ from gossamer.report.run_folder import (
 from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
-from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, worker_folder
+from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB, syncer_folder, worker_folder
 from gossamer.utils.units import format_workers
 
 PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
@@ -122,14 +122,19 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
         )
     kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
     asked = LaunchedProgram(**{**dict(kept), **given, "changes": (*kept.changes, *changes)})
-    start = first_round(folder, asked.workers, asked.rounds)
+    method = asked.resolved()[0].method  # which refuses before anything is changed
+    if method.num_syncers and asked.workers != kept.workers:
+        raise ConfigError(
+            f"a run of {method.name} can only be resumed with as many workers as it had, "
+            f"{kept.workers}, not with {asked.workers}; leave out --workers"
+        )
+    start = first_round(folder, asked.workers, asked.rounds, method.num_syncers)
     if start is None:
         raise ConfigError(
             f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
-    asked.resolved()  # which refuses before anything is changed, as does the lock
-    FolderLock(folder).release()
+    FolderLock(folder).release()  # which refuses before anything is changed
     clear(folder)
     _write_settings(folder, asked)
     return ProgramPlan(asked, folder, start[0])
@@ -151,7 +156,7 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
             folder,
             resources_of(
                 asked.on,
-                Needs(asked.workers, cpus=asked.cpus, gpus=asked.gpus),
+                Needs(asked.workers, recipe.method.num_syncers, cpus=asked.cpus, gpus=asked.gpus),
                 recipe.cluster,
                 folder,
             ),
@@ -167,11 +172,12 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
 
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
-    written = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
+    written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
+    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}")
     for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
-    for path in (*folder.glob(WORKER_GLOB), folder / "certs", folder):
+    for path in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB), folder / "certs", folder):
         if path.is_dir() and not any(path.iterdir()):
             path.rmdir()
 
@@ -200,6 +206,8 @@ class ProgramSession(Session):
         self._restarts_exhausted = False
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
+        if peer_id not in self._workers:
+            return self._syncer(peer_id - len(self._workers), coordinator)
         folder = self._plan.folder.resolve()
         environment = WorkerEnvironment(
             coordinator=coordinator,
@@ -212,6 +220,19 @@ class ProgramSession(Session):
         return SiteProgram(
             self._plan.asked.words, self._plan.asked.directory, environment, log, devices
         )
+
+    def _syncer(self, index: int, coordinator: str) -> Program:
+        asked = self._plan.asked
+        folder = self._plan.folder.resolve()
+        arguments = ["--method", asked.method, "--workers", str(asked.workers)]
+        arguments += ["--rounds", str(asked.rounds), "--join", coordinator]
+        arguments += ["--index", str(index), "--out", str(folder)]
+        for change in asked.changes:
+            if not change.strip().startswith("cluster."):  # those are the launcher's
+                arguments += ["--set", change]
+        if self._resources.certificates is not None:
+            arguments += ["--certs", str(self._resources.certificates)]
+        return RecipeProgram("syncer", tuple(arguments), syncer_folder(folder, index) / "log.txt")
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Record nothing: the coordinator's store and the workers' folders have the events."""
@@ -233,6 +254,14 @@ class ProgramSession(Session):
     def _show(self) -> None:
         super()._show()
         self._show_rounds()
+        self._end_idle_syncers()
+
+    def _end_idle_syncers(self) -> None:
+        """End the syncers if all programs have ended before the run: they would wait for ever."""
+        states = {self._supervisor.workers[worker].state for worker in self._workers}
+        if states <= {"finished", "given up"} and not self._coordinator.ended.is_set():
+            self._supervisor.stop_restarting()
+            self._supervisor.end(self._supervisor.alive)
 
     def _let_end(self) -> None:
         """End the programs that joined too late, and wait for the others."""
@@ -250,7 +279,7 @@ class ProgramSession(Session):
 
     def _show_rounds(self) -> None:
         status = self._coordinator.status()
-        self._finished = {row.worker for row in status.workers if row.phase == "finished"}
+        self._finished = {row.worker for row in _workers(status) if row.phase == "finished"}
         figures = self._figures(status)
         if self._began_s is None and figures["workers"]:
             self._began_s = time.monotonic()
@@ -261,7 +290,7 @@ class ProgramSession(Session):
 
     def _figures(self, status: Status) -> dict[str, Any]:
         """Return the progress of the run, from the workers that take part in it."""
-        rows = [row for row in status.workers if row.phase in ("running", "finished")]
+        rows = [row for row in _workers(status) if row.phase in ("running", "finished")]
         return {
             "round": min((row.rounds_completed for row in rows), default=0),
             "workers": len(rows),
@@ -273,7 +302,7 @@ class ProgramSession(Session):
 
     def _counts(self, status: Status, name: str) -> Iterable[int]:
         """Yield a count of each worker; from its summary if it has one, as reports lag."""
-        for row in status.workers:
+        for row in _workers(status):
             written = read_summary(worker_folder(self._plan.folder, row.worker))
             yield max(getattr(row, name), written.get(name, 0))
 
@@ -286,7 +315,7 @@ class ProgramSession(Session):
             why = f"they did {self._rounds_shown} of {status.num_rounds} rounds"
             if self._restarts_exhausted:
                 why = "they have died too often; see above, and worker-*/log.txt"
-            elif not status.workers:
+            elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
             raise RunFailed(f"the programs have ended before the run: {why}")
         figures = self._figures(status)
@@ -304,6 +333,11 @@ class ProgramSession(Session):
         }
         write_atomically(self._plan.folder / SUMMARY, to_json(summary, indent=2) + "\n")
         return summary
+
+
+def _workers(status: Status) -> list[WorkerStatus]:
+    """Return the rows of a status without those of syncers."""
+    return [row for row in status.workers if row.role == "worker"]
 
 
 def _mean(values: Iterable[float]) -> float | None:

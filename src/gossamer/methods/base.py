@@ -195,6 +195,11 @@ class Method(Settings):
         """
         return False
 
+    @property
+    def weighs_by_samples(self) -> bool:
+        """Return whether merges weigh workers by the tokens or samples that their steps report."""
+        return False
+
     def init_syncer(self, replica: Replica, num_workers: int) -> MethodState:
         """Return a syncer's state before the first round; `replica` has the start values."""
         raise ConfigError(f"{type(self).__name__} has no syncer")

@@ -260,6 +260,10 @@ class DecoupledDiLoCo(Method):
     def num_syncers(self) -> int:
         return self.syncers
 
+    @property
+    def weighs_by_samples(self) -> bool:
+        return True
+
     def places_beside(self, num_workers: int) -> tuple[tuple[int, int], ...]:
         if self.syncers_divide == "fragments":
             return ()

@@ -16,7 +16,6 @@ import pytest
 import torch
 
 from gossamer import cli
-from gossamer.cluster.join.run import join
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
@@ -26,7 +25,6 @@ from gossamer.comm.syncers.letters import LOST
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.recipe_session import first_round
-from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.state_transfer import digest
@@ -378,11 +376,7 @@ def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
     assert [event["round"] for event in run.events("round")] == list(range(1, rounds + 1))
 
 
-def test_what_needs_a_syncer_is_refused_where_there_can_be_none(tmp_path: Path) -> None:
-    model = torch.nn.Linear(2, 2)
-    method = DecoupledDiLoCo(inner_steps=4, fragments=1)
-    with pytest.raises(ConfigError, match="has a syncer"):
-        join("127.0.0.1:1", method=method, model=model)
+def test_a_syncer_that_the_method_does_not_have_is_refused(tmp_path: Path) -> None:
     (tmp_path / "my.toml").write_text(RECIPE)
     recipe = load_recipe(tmp_path / "my.toml", [])
     with pytest.raises(ConfigError, match="there is no syncer 1"):

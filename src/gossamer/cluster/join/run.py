@@ -162,8 +162,8 @@ def join(
         events: function that is called in another thread with events: rounds, joins and losses
             of workers, and the end. Its errors are logged.
 
-    Raises `ConfigError` for a method that needs the gradient of each step or has a syncer, for an
-    invalid rate, and for a scheduler without its optimizer.
+    Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
+    and for a scheduler without its optimizer.
     """
     _check_method(method)
     if method.makes_own_steps:
@@ -220,11 +220,6 @@ def _check_method(method: Method) -> None:
             f"{method.name} averages the gradients of each step, which stay in your training loop; "
             f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
         )
-    if method.num_syncers:
-        raise ConfigError(
-            f"{method.name} has a syncer, which has to build the model itself: run it from a "
-            f"recipe, with `gossamer launch`, or with `gossamer worker` and `gossamer syncer`"
-        )
 
 
 def _check_own_steps(
@@ -257,6 +252,16 @@ def _check_closure(method: Method, *, is_given: bool) -> None:
             f"run.step: {method.name} takes no closure, as your optimizer makes the steps; call "
             f"`run.step(optimizer.step(closure))`"
         )
+
+
+def _known_samples(method: Method, num_samples: int | None) -> int:
+    """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
+    if method.weighs_by_samples and (num_samples is None or num_samples < 0):
+        raise ConfigError(
+            f"run.step: {method.name} weighs each worker by what it has trained on; pass "
+            f"`num_samples=`, the tokens or samples of this step (0 or more); got {num_samples}"
+        )
+    return 0 if num_samples is None else num_samples
 
 
 def _allowance_s(at_most: float | str) -> float:
@@ -392,7 +397,9 @@ class Run:
                 stacklevel=3,
             )
 
-    def step(self, loss: Tensor | float | Closure | None = None, *, num_samples: int = 0) -> bool:
+    def step(
+        self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None
+    ) -> bool:
         """Count an inner step; at the end of a round, exchange results with the other workers.
 
         Args:
@@ -400,7 +407,8 @@ class Run:
                 that zeroes the gradients, computes the loss of this step's batch, calls `backward`
                 and returns the loss. It is called once for each point at which the method needs a
                 gradient, with the same buffers and the same state of PyTorch's random generators.
-            num_samples: what the step was trained on, for the totals.
+            num_samples: tokens or samples that the step was trained on, for the totals.
+                `decoupled_diloco` weighs its merges by them, and raises `ConfigError` without.
 
         The processes of a site each pass their own: the mean loss and the sum of the samples count.
 
@@ -409,6 +417,7 @@ class Run:
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
         _check_closure(self._options.method, is_given=callable(loss))
+        num_samples = _known_samples(self._options.method, num_samples)
         if self._has_reported_end:
             warnings.warn(
                 "the run is over, and this loop continues for nothing: end it when `run.step` "

@@ -551,6 +551,10 @@ class Process(Participant):
     def _warn(self, message: str) -> None:
         self._events("warning", {"message": message})
 
+    def _learners(self) -> Callable[[], tuple[int, ...]]:
+        """Return the function that tells a method which workers take part."""
+        return lambda: self._newest_view().running_workers()
+
     def _new_context(self) -> WorkerContext:
         job = self.job
         self._trainer = ThreadTrainer(
@@ -572,7 +576,7 @@ class Process(Participant):
             ledger=self.progress.ledger,
             report=self.progress.report_now.set,
             warn=self._warn,
-            connected=lambda: self._newest_view().running_workers(),
+            connected=self._learners(),
             joining=lambda: self._newest_view().joining_workers(),
             present_syncers=lambda: self._newest_view().running_syncers(),
             norm_ratio_max=job.method.norm_ratio_max,

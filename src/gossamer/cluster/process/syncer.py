@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator import client
-from gossamer.cluster.job import Job
+from gossamer.cluster.job import Job, Work
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
@@ -26,7 +26,7 @@ from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.membership.protocol import Standing, Status
+from gossamer.membership.protocol import Entry, Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
@@ -54,7 +54,7 @@ class SyncerProcess(Process):
 
     def __init__(
         self,
-        job: Job,
+        job: Work,
         link: ProcessLink,
         *,
         folder: Path,
@@ -66,7 +66,7 @@ class SyncerProcess(Process):
             raise ConfigError(
                 f"{job.method.name} has {count} syncers (from 0), there is no syncer {index}"
             )
-        super().__init__(job.on_host(), link, events)
+        super().__init__(job.on_host() if isinstance(job, Job) else job, link, events)
         self.index = index
         self._home = Home(folder)
         self.peer_id = job.training.workers + index
@@ -112,12 +112,18 @@ class SyncerProcess(Process):
         self._transport.begin_letters()
         await super()._idle()
 
+    async def _get_model(self, entry: Entry) -> bool:
+        """Set the replica, unless the job has built it; return False if the run ends first."""
+        return True
+
     async def _enter(self) -> MethodState | None:
         """Return the state to continue from; None if the run is over."""
         entry = await self._entry()
         if entry.start == "over":
             return None
         self.progress.start_clock()
+        if not await self._get_model(entry):
+            return None
         init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
         state = await self._in_thread("making its first state", init)
         if entry.start == "checkpoint":

@@ -20,11 +20,14 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.export import read_vectors
-from gossamer.cluster.job import Job, Work
+from gossamer.cluster.job import Job, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
@@ -33,7 +36,7 @@ from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import settle, shared_tensors, tensors_by_name
+from gossamer.comm.state import settle, shared_tensors, state_tensors, tensors_by_name
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import PEERS_SHOWN, Entry, Standing, Status
 from gossamer.membership.records import Offer
@@ -246,6 +249,25 @@ class WorkerProcess(Process, Worker):
     # ------------------------------------------------------------------------------------------ run
 
     async def _run_method(self, state: MethodState) -> None:
+        if isinstance(self.job, Job) or not self._method.num_syncers:
+            await self._train_and_average(state)
+            return
+        assert self._ctx is not None
+
+        async def first_values() -> Tensor:
+            copy = state_tensors(state)["anchor"].clone  # what it has last had from the syncers
+            return await self._compute_in_thread(copy) if self._is_large else copy()
+
+        answering = asyncio.create_task(
+            answer_syncers(self._transport, self._ctx.syncers, self._replica.layout, first_values)
+        )
+        try:
+            await self._train_and_average(state)
+        finally:
+            if not answering.cancel():
+                answering.result()
+
+    async def _train_and_average(self, state: MethodState) -> None:
         self.progress.start_clock()
         self.progress.starting = True
         assert self._ctx is not None
@@ -276,15 +298,45 @@ class WorkerProcess(Process, Worker):
             raise self._out_of_sync
         self._check_none_finished()
         ctx.end_method()
+        if ctx.syncers:
+            await self._wait_for_learners(ctx)
         last = ctx.planned_round(ctx.num_rounds)
         has_drifted = bool(self.drift)
         try:
-            workers = await average_replicas(ctx, last, has_drifted)
+            workers = await average_replicas(ctx, last, has_drifted, spec_of(self.job).num_peers)
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
         if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
             self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+
+    async def _wait_for_learners(self, ctx: WorkerContext) -> None:
+        """Wait until the other learners have done their rounds, which may take many deadlines.
+
+        Raises `Interrupted` on a stop or drain, and `TooLate` as `_check_none_finished` does.
+        """
+        done = DoneLearners(self._transport)
+        announce_at_s = began_s = time.monotonic()
+        seen = 0
+        while True:
+            view = self._newest_view()
+            others = {*view.running_workers(), *view.joining_workers()} - {self.peer_id}
+            awaited = done.still_training(view, sorted(others))
+            if not awaited or time.monotonic() >= announce_at_s:
+                announce_at_s = time.monotonic() + REPEAT_S
+                done.announce([*others, *view.running_syncers()], self.incarnation)
+            if not awaited:
+                return
+            if self.peer_id in view.leaving:
+                raise Interrupted("ended in order after its last round, before the final average")
+            self._check_none_finished()
+            if time.monotonic() - began_s > ctx.deadline:
+                ctx.warn_once(
+                    "final average",
+                    f"this worker has done its rounds, and waits for worker "
+                    f"{', '.join(map(str, awaited))} to average the models",
+                )
+            seen = await ctx.mail(seen, REPEAT_S)
 
     def _check_none_finished(self) -> None:
         """Raise `TooLate` if another worker has ended with the run's model."""
