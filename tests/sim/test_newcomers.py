@@ -141,6 +141,12 @@ def test_other_methods_keep_their_number_of_workers() -> None:
         simulate(**given, training=Training(tokens=1000))
 
 
+def test_the_refusal_of_tokens_names_how_syncers_must_divide() -> None:
+    method = DecoupledDiLoCo(inner_steps=H, syncers_divide="learners")
+    with pytest.raises(ConfigError, match=r'train\.tokens: .* syncers_divide = "fragments"'):
+        simulate(method=method, task=TinyMLP(), workers=M, training=Training(tokens=1000))
+
+
 def test_tokens_are_counted_while_a_syncer_waits_for_an_answer() -> None:
     """One pull in ten is lost, or its answer, and the only learner trains on for a deadline."""
     tokens = 48 * BATCH

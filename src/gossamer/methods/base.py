@@ -280,8 +280,8 @@ def training_of(method: Method, training: Training) -> Training:
     if training.tokens is not None and not method.takes_newcomers:
         raise ConfigError(
             f"train.tokens: {method.name} ends after rounds that each of its workers does; set "
-            f"train.rounds. Only runs in which workers come and go (decoupled_diloco) end by the "
-            f"tokens of all"
+            f"train.rounds. Only runs in which workers come and go (decoupled_diloco with "
+            f'syncers_divide = "fragments") end by the tokens of all'
         )
     if not method.makes_own_steps:
         return training
