@@ -6,29 +6,41 @@ Hugging Face's Trainer needs a callback:
     mine = data.shard(run.num_workers, run.worker)  # before the Trainer makes its sampler
     Trainer(model, args, train_dataset=mine, callbacks=[GossamerCallback(run)]).train()
 
+So does Lightning's:
+
+    Trainer(max_steps=run.num_steps, callbacks=[LightningCallback(run)]).fit(model, loader)
+
+Neither callback needs the other's library.
+
 Accelerate and Lightning Fabric need no callback: pass the results of `accelerator.prepare` or
 `fabric.setup` to `gm.join` or `run.use`.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
+from dataclasses import fields, is_dataclass
 from importlib import import_module
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import IterableDataset
+from torch.utils.data import DistributedSampler, IterableDataset
 
 from gossamer.cluster.join.run import Run
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.shell import needs_extra
 
-with needs_extra("hf", "GossamerCallback"):
+try:
     TrainerCallback: Any = import_module("transformers.trainer_callback").TrainerCallback
+except ImportError:  # raised again when a `GossamerCallback` is made
+    TrainerCallback = object
+
+_LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
 
 class GossamerCallback(TrainerCallback):  # type: ignore[misc]
@@ -45,6 +57,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, run: Run, *, pause_at_most: float | str = "1h") -> None:
+        with needs_extra("hf", "GossamerCallback"):
+            import_module("transformers.trainer_callback")
         self._run = run
         self._pause_at_most = pause_at_most
         self._pause = ExitStack()  # the announced work, until the next step
@@ -163,6 +177,159 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._pause.close()
         self._losses.end()
         self._run._leave(error)
+
+
+class LightningCallback:
+    """Makes a Lightning Trainer a worker of a run, from the start of `fit` to its end.
+
+    It is a `Callback` of `lightning.pytorch` or `pytorch_lightning`, whichever the program has
+    imported. The run's state has the module, its optimizers and their schedulers. Each batch after
+    which an optimizer has stepped is an inner step. Give the Trainer `max_steps=run.num_steps`; it
+    stops with the run. The other workers wait during validation and while the Trainer saves
+    checkpoints. A worker that joins later or returns shuffles its data in another order.
+
+    Args:
+        run: result of `gm.join`, not entered yet.
+        pause_at_most: how long a validation or a checkpoint may last; see `Run.busy`.
+
+    Raises `ConfigError` if the program has not imported Lightning.
+    """
+
+    def __new__(cls, *_: Any, **__: Any) -> Self:
+        # The two packages have a `Callback` each, and a Trainer accepts only its own.
+        bases = [sys.modules[name].Callback for name in _LIGHTNING if sys.modules.get(name)]
+        if not bases:
+            raise ConfigError(
+                "LightningCallback: import `lightning` or `pytorch_lightning` before you make it"
+            )
+        return object.__new__(type(cls.__name__, (cls, *bases), {}))
+
+    def __init__(self, run: Run, *, pause_at_most: float | str = "1h") -> None:
+        self._run = run
+        self._pause_at_most = pause_at_most
+        self._pause = ExitStack()  # the announced work, until the next batch
+        self._has_started = False
+        self._lasts_as_the_run = False
+        self._global_step = 0  # the Trainer's, at the last inner step
+        self._losses: list[Tensor] = []  # of the batches since then
+        self._num_samples = 0
+
+    def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Join, after the Trainer has moved the module and loaded its own checkpoint.
+
+        Raises `ConfigError` where it trains with more processes than the run's site has.
+        """
+        run = self._run
+        if trainer.world_size > run._site.size:
+            raise ConfigError(
+                f"{trainer.world_size} processes train this model together, and are one worker: "
+                f"start them with torchrun, call `dist.init_process_group`, and give "
+                f"`gm.join(..., site=dist.group.WORLD)`"
+            )
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
+        run.start()
+        self._has_started = True
+        self._lasts_as_the_run = trainer.max_steps == run.num_steps
+        self._global_step = trainer.global_step
+        if run.over:
+            self._stop(trainer)
+        elif run.steps_completed and not trainer.global_step:  # else Lightning has resumed the data
+            for loader in trainer.fit_loop._combined_loader.flattened:
+                _shuffle_anew(loader, run.steps_completed)
+                if isinstance(getattr(loader, "sampler", None), DistributedSampler):
+                    loader.sampler.seed += run.steps_completed
+            iter(trainer.fit_loop._data_fetcher)  # it has drawn the first epoch's order already
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: nn.Module, batch: Any, batch_idx: int
+    ) -> None:
+        """End the announced validation or checkpoint."""
+        self._pause.close()
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: nn.Module, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
+        self._pause.close()
+        self._num_samples += _batch_size(batch) or 1  # some methods weigh workers by it
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(loss, Tensor):  # Lightning has divided it
+            self._losses.append(loss.detach().float().mean() * trainer.accumulate_grad_batches)
+        if trainer.global_step == self._global_step:
+            return
+        self._global_step = trainer.global_step
+        mean = torch.stack(self._losses).mean() if self._losses else None
+        num_samples = self._num_samples
+        self._losses = []
+        self._num_samples = 0
+        if not self._run.step(mean, num_samples=num_samples):
+            self._stop(trainer)
+        elif self._lasts_as_the_run and trainer.global_step >= trainer.max_steps:
+            # The run has gone back to a checkpoint, or the Trainer counts several optimizers.
+            left = self._run.num_steps - self._run.steps_completed
+            trainer.fit_loop.epoch_loop.max_steps = trainer.global_step + max(1, left)
+
+    def on_validation_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Announce the validation, so that the others wait."""
+        self._announce("validation")
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
+        """Announce the Trainer's checkpoint, so that the others wait."""
+        self._announce("saving a checkpoint")
+
+    def on_train_end(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Leave the run, with a warning if it is not over."""
+        run = self._run
+        is_over = run.over
+        self._pause.close()
+        run._leave()
+        if not is_over:
+            advice = "; give it `max_steps=run.num_steps` and no `max_epochs`"
+            warnings.warn(
+                f"the Trainer has ended when this worker had done {run.steps_completed} of the "
+                f"run's {run.num_steps} steps{'' if trainer.should_stop else advice}. The run "
+                f"continues without this worker",
+                stacklevel=2,
+            )
+
+    def on_exception(self, trainer: Any, pl_module: nn.Module, exception: BaseException) -> None:
+        """Leave the run at once, so that the others do not wait for this worker."""
+        self._pause.close()
+        if self._has_started:
+            # Python prints nothing for Lightning's exit on SIGTERM, so `finish` has to warn.
+            self._run.finish(None if isinstance(exception, SystemExit) else exception)
+
+    def teardown(self, trainer: Any, pl_module: nn.Module, stage: str) -> None:
+        """Warn if `fit` has ended before it began to train."""
+        if stage == "fit" and not self._has_started:
+            warnings.warn(
+                "the Trainer had nothing to train, and has not joined the run: it has no batches, "
+                "or its `ckpt_path` has reached `max_steps` or `max_epochs`",
+                stacklevel=2,
+            )
+
+    def _stop(self, trainer: Any) -> None:
+        trainer.should_stop = True
+        # `min_steps` and `min_epochs` overrule `should_stop`, but not this.
+        trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
+
+    def _announce(self, work: str) -> None:
+        """Announce to the others work that lasts until the next batch."""
+        if self._has_started and not self._run.over:
+            self._pause.close()
+            self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
+
+
+def _batch_size(batch: Any) -> int:
+    """Return the length of the first tensor in a batch; 0 if it has none."""
+    if isinstance(batch, Tensor):
+        return len(batch) if batch.ndim else 0
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    elif is_dataclass(batch):
+        batch = [getattr(batch, field.name) for field in fields(batch)]
+    return next(filter(None, map(_batch_size, batch)), 0) if isinstance(batch, list | tuple) else 0
 
 
 def _shuffle_anew(loader: Any, steps_completed: int) -> None:

@@ -67,7 +67,7 @@ def test_a_resumed_run_with_containers_equals_training_alone(tmp_path: Path) -> 
     for rounds in (1, 2):
         model, optimizers, schedulers = build()
         with (
-            coordinator(tmp_path, METHOD, workers=1, rounds=rounds, linger_s=0.0) as address,
+            coordinator(tmp_path, METHOD, workers=1, rounds=rounds) as address,
             gm.join(
                 address,
                 method=METHOD,

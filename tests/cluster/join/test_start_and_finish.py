@@ -34,7 +34,7 @@ run.step()
 
 
 def test_a_started_run_is_finished_and_freed(tmp_path: Path) -> None:
-    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2) as address:
         run = gm.join(address, method=METHOD, model=nn.Linear(1, 1))
         with pytest.raises(gm.ConfigError, match="has not been started"):
             run.finish()
@@ -54,7 +54,7 @@ def test_a_started_run_is_finished_and_freed(tmp_path: Path) -> None:
 
 
 def test_finishing_early_warns_the_caller(tmp_path: Path) -> None:
-    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2) as address:
         run = gm.join(address, method=METHOD, model=nn.Linear(1, 1)).start()
         with pytest.warns(UserWarning, match="after 0 of 4 steps") as caught:
             run.finish()
@@ -75,7 +75,7 @@ def test_a_program_that_ends_without_finish_leaves_its_run(
     tmp_path: Path, ending: str, code: int, error: str, warns: bool
 ) -> None:
     (program := tmp_path / "train.py").write_text(PROGRAM + ending)
-    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2) as address:
         ended = subprocess.run(
             [sys.executable, str(program), address],
             capture_output=True,

@@ -1,0 +1,199 @@
+"""Lightning's Trainer as a worker, compared with a plain loop."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import pytorch_lightning as pl
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import gossamer as gm
+from gossamer import integrations
+from gossamer.cluster.join import Run
+from gossamer.integrations import LightningCallback
+from harnesses.joining import coordinator
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore::pytorch_lightning.utilities.warnings.PossibleUserWarning",  # advice on speed
+    "ignore:.*LeafSpec",  # Lightning's use of torch
+    "ignore:GPU available but not used",
+    "ignore:resuming run",
+)
+
+METHOD = gm.LocalSGD(inner_steps=2)  # of one worker: the same as training alone
+DATA: Any = torch.linspace(-1, 1, 40).view(10, 4)
+
+
+class Module(pl.LightningModule):
+    """A linear model with moments and a schedule, which notes its batches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(4, 1)
+        self.batches: list[Tensor] = []
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        self.batches.append(batch)
+        return self.layer(batch).square().mean()
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.Adam(self.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.7**step)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def train_alone(steps: list[list[Tensor]], accumulate: int = 1) -> tuple[Module, list[float]]:
+    """Return the model after these batches of each step, and each step's mean loss."""
+    model, means = Module(), []
+    (optimizer,), (schedule,) = model.configure_optimizers()
+    for batches in steps:
+        losses = torch.stack([model.training_step(batch) for batch in batches])
+        optimizer.zero_grad()
+        (losses.sum() / accumulate).backward()
+        optimizer.step()
+        schedule["scheduler"].step()
+        means.append(losses.mean().item())
+    return model, means
+
+
+@contextmanager
+def joined(folder: Path, model: nn.Module, rounds: int = 2) -> Iterator[Run]:
+    with coordinator(folder, METHOD, workers=1, rounds=rounds) as address:
+        yield gm.join(address, method=METHOD, model=model, folder=folder / "run")
+
+
+def trainer(run: Run, **options: Any) -> pl.Trainer:
+    return pl.Trainer(
+        accelerator="cpu",
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[LightningCallback(run)],
+        **{"max_steps": run.num_steps, **options},
+    )
+
+
+def test_accumulated_batches_are_one_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An epoch has five batches, so its last step has only one."""
+    model, reported = Module(), []
+    with joined(tmp_path, model) as run:
+
+        def step(loss: Tensor, *, num_samples: int) -> bool:
+            reported.append((loss.item(), num_samples))
+            return Run.step(run, loss, num_samples=num_samples)
+
+        monkeypatch.setattr(run, "step", step)
+        fitting = trainer(run, accumulate_grad_batches=2, max_steps=50, min_steps=40)
+        fitting.fit(model, DataLoader(DATA, 2))
+    batches = list(DATA.split(2))
+    alone, losses = train_alone([batches[:2], batches[2:4], batches[4:], batches[:2]], 2)
+    torch.testing.assert_close(model.state_dict(), alone.state_dict())
+    assert [loss for loss, _ in reported] == pytest.approx(losses, rel=1e-5)
+    assert [count for _, count in reported] == [4, 4, 2, 4]
+    assert run.rounds_completed == 2
+
+
+def test_a_restarted_worker_continues_on_other_batches(tmp_path: Path) -> None:
+    models = [Module(), Module()]
+    for model, rounds in zip(models, (1, 2), strict=True):
+        with joined(tmp_path, model, rounds) as run:
+            torch.manual_seed(0)
+            trainer(run).fit(model, DataLoader(DATA, 2, shuffle=True))
+    first, second = (model.batches for model in models)
+    assert len(first) == len(second) == 2
+    assert not torch.equal(torch.cat(first), torch.cat(second))
+    alone, _ = train_alone([[batch] for batch in first + second])
+    torch.testing.assert_close(models[1].state_dict(), alone.state_dict())
+
+
+def test_two_optimizers_of_a_batch_are_one_step(tmp_path: Path) -> None:
+    """The Trainer counts both, and would stop in the middle of the run."""
+
+    class Manual(Module):
+        def configure_optimizers(self) -> Any:
+            return [torch.optim.SGD([parameter], 0.1) for parameter in self.parameters()]
+
+        def training_step(self, batch: Tensor) -> Any:
+            self.manual_backward(super().training_step(batch))
+            for optimizer in self.optimizers():
+                optimizer.step()
+                optimizer.zero_grad()
+
+    model = Manual()
+    model.automatic_optimization = False
+    with joined(tmp_path, model) as run:
+        trainer(run).fit(model, DataLoader(DATA, 2))
+    assert len(model.batches) == 4 and run.rounds_completed == 2
+
+
+def test_validation_is_announced_and_an_early_end_warns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    announced, seen = [], []
+
+    class Validated(Module):
+        def on_train_batch_start(self, batch: Tensor, batch_idx: int) -> None:
+            assert not announced
+
+        def validation_step(self, batch: Tensor) -> None:
+            seen.append(list(announced))
+
+    model = Validated()
+    with joined(tmp_path, model) as run:
+
+        @contextmanager
+        def busy(reason: str, *, at_most: str) -> Iterator[None]:
+            with Run.busy(run, reason, at_most=at_most):
+                announced.append(reason)
+                yield
+                announced.pop()
+
+        monkeypatch.setattr(run, "busy", busy)
+        with pytest.warns(UserWarning, match="2 of the run's 4 steps; give it `max_steps"):
+            trainer(run, max_epochs=2).fit(model, DataLoader(DATA, 10), DataLoader(DATA, 10))
+    assert seen == [[], ["validation"], ["validation"]]  # the sanity check is before the run
+
+
+def test_a_failing_trainer_leaves_the_run(tmp_path: Path) -> None:
+    model = Module()
+    with joined(tmp_path, model) as run:
+        with pytest.raises(RuntimeError, match="shapes"):
+            trainer(run).fit(model, DataLoader(DATA[:, :3], 2))
+        assert run.over
+
+
+def test_a_trainer_without_batches_says_that_it_has_not_joined() -> None:
+    run: Any = SimpleNamespace(num_steps=4)
+    with pytest.warns(UserWarning, match="has not joined the run"):
+        trainer(run, limit_train_batches=0).fit(Module(), DataLoader(DATA, 2))
+
+
+def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Callback:
+        """Stands for that of `lightning.pytorch`, which is the same code under another name."""
+
+    monkeypatch.setitem(sys.modules, "transformers.trainer_callback", None)
+    monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=Callback))
+    names = runpy.run_path(integrations.__file__)
+    callback = names["LightningCallback"](None)
+    assert isinstance(callback, pl.Callback) and isinstance(callback, Callback)
+    with pytest.raises(gm.ConfigError, match="GossamerCallback needs transformers; install"):
+        names["GossamerCallback"](None)
+    monkeypatch.undo()
+    for name in ("lightning.pytorch", "pytorch_lightning"):
+        monkeypatch.setitem(sys.modules, name, None)
+    names = runpy.run_path(integrations.__file__)
+    names["GossamerCallback"](None)
+    with pytest.raises(gm.ConfigError, match="import `lightning` or `pytorch_lightning`"):
+        names["LightningCallback"](None)
