@@ -426,7 +426,7 @@ async def test_a_place_is_kept_until_its_process_has_joined(
         await asyncio.to_thread(reads.wait)
         second = asyncio.create_task(processes[1].run())
         try:
-            while not hasattr(processes[1], "place"):
+            while not hasattr(processes[1], "peer_id"):
                 await asyncio.sleep(0.01)
             assert [process.peer_id for process in processes] == [0, 1]
         finally:

@@ -17,7 +17,7 @@ import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors, worker_folder
 from gossamer.cluster.process import worker as worker_module
-from gossamer.comm.context import Context, Round
+from gossamer.comm.context import Context
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag
 from gossamer.errors import LinkFailed, RunFailed, TooLate
@@ -129,7 +129,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
 ) -> None:
     died: list[int] = []
 
-    async def dying(ctx: Context, round_: Round, has_drifted: bool) -> tuple[int, ...]:
+    async def dying(ctx: Context, *more: Any) -> tuple[int, ...]:
         if ctx.worker == 2 and not died:
             died.append(ctx.worker)
             send = ctx.send
@@ -140,7 +140,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
                 return send(dst, tag, *more)
 
             monkeypatch.setattr(ctx, "send", send_until_means)
-        return await average_replicas(ctx, round_, has_drifted)
+        return await average_replicas(ctx, *more)
 
     monkeypatch.setattr(worker_module, "average_replicas", dying)
     *others, lost = run_all(tmp_path, STREAMING)

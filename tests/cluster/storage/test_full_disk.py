@@ -190,12 +190,12 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
 def test_a_journal_goes_on_when_the_disk_has_room_again(tmp_path: Path) -> None:
     told: list[str] = []
     journal = Journal(tmp_path, {}, told.append)
-    journal.hear("joined", {"round": 0})
+    journal.on_event("joined", {"round": 0})
     with no_room_beyond((tmp_path / "metrics.jsonl").stat().st_size + 9):
         for _ in range(2):
-            journal.hear("warning", {"message": "not written"})
+            journal.on_event("warning", {"message": "not written"})
     assert len(told) == 1
-    journal.hear("warning", {"message": "written"})
+    journal.on_event("warning", {"message": "written"})
     kinds = [event["kind"] for event in RunFolder(tmp_path).events()]
     assert kinds == ["start", "joined", "warning"]
 

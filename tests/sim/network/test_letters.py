@@ -91,7 +91,7 @@ def test_waiting_ends_with_news_or_in_time() -> None:
         assert await town.letters.boxes[0].mail(0, None) == 1
         assert town.loop.time() == 1.0
         assert await town.letters.boxes[0].mail(0, None) == 1  # not seen yet
-        town.letters.boxes[0].tell()
+        town.letters.boxes[0].notify()
         assert await town.letters.boxes[0].mail(1, None) == 2
 
     town.run(scenario())
