@@ -132,11 +132,12 @@ def test_every_key_is_classified() -> None:
 
 
 def test_every_key_of_training_methods_and_tasks_is_read() -> None:
-    sources = Path(gossamer.__file__).parent.rglob("*.py")
+    package = Path(gossamer.__file__).parent
+    sources = package.rglob("*.py")
     read = {
         node.attr if isinstance(node, ast.Attribute) else node.id  # tasks take theirs as arguments
         for source in sources
-        if source.parent.name in ("training", "methods", "rivals")
+        if source.relative_to(package).parts[0] in ("training", "tasks", "methods")
         for node in ast.walk(ast.parse(source.read_text()))
         if isinstance(node, ast.Attribute | ast.Name) and isinstance(node.ctx, ast.Load)
     }
