@@ -69,6 +69,7 @@ def test_no_command_that_takes_a_recipe_is_left_out() -> None:
 
 
 @pytest.mark.usefixtures("python_with_device")
+@pytest.mark.processes
 def test_all_of_them_run_on_the_device(tmp_path: Path) -> None:
     failed = BENCHMARK["run_commands"](tmp_path, "toy")
     assert not failed, "\n".join(f"{line}: {output}" for line, output in failed.items())

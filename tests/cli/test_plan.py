@@ -63,6 +63,7 @@ def test_a_recipe_is_planned_with_the_tensors_of_the_large_model(gossamer: Any) 
     assert (subset - mix1) / (full - mix1) == pytest.approx(0.43, abs=0.01)
 
 
+@pytest.mark.processes
 def test_a_stopped_plan_goes_on_with_the_large_model(gossamer: Any, folder: Path) -> None:
     options = ("--method", "GlobalM1LocalM2-subset", "--set", "timing.parameters=1.5B")
     planned = gossamer("plan", "time", "recipe.toml", *options, "--out", "p", "--json").json

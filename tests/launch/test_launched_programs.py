@@ -123,6 +123,7 @@ def test_a_signal_ends_a_program_without_losing_a_round(
         ([*ASKED, "--", "torchrn"], r"^worker [01]: cannot start 'torchrn' in .*No such file"),
     ],
 )
+@pytest.mark.processes
 def test_each_mistake_is_named_and_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], message: str
 ) -> None:
