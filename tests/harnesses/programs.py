@@ -154,10 +154,11 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
         holds.reach(f"received:{tag.kind}", tag.round_index)
         return payload
 
-    def held_write(path: Path, tensors: Mapping[str, Tensor]) -> None:
+    def held_write(path: Path, tensors: Mapping[str, Tensor]) -> int:
         reach_with("writing", path.parent)
-        write_tensors(path, tensors)
+        checksum = write_tensors(path, tensors)
         reach_with("saving", path.parent)
+        return checksum
 
     def reach_with(point: str, path: Path) -> None:
         if path.name.startswith((".round-", ".merge-")):

@@ -118,10 +118,14 @@ class RecipeSession(Session):
             self._totals.told(worker, fields)
             return
         if kind == "boundary":
+            delay_s = fields.get("delay_s", 0.0)  # the event has waited for its checkpoint
+            now_s -= delay_s
             self._totals.boundary(worker, fields, now_s)
             if (activity := fields.get("activity")) is not None:
-                self._record("activity", {"worker": worker, "round": fields["round"], **activity})
-            self._show_rounds()
+                time_s = self._totals.time_s(now_s)
+                about = {"time_s": time_s, "worker": worker, "round": fields["round"]}
+                self._record("activity", {**about, **activity})
+            self._show_rounds(delay_s)
             return
         if kind == "end":
             completed = fields["rounds_completed"]
@@ -134,11 +138,11 @@ class RecipeSession(Session):
             self._totals.started(worker)
         super()._on_worker_event(worker, kind, fields)
 
-    def _show_rounds(self) -> None:
+    def _show_rounds(self, delay_s: float = 0.0) -> None:
         members = self._coordinator.membership.seats
         workers = members[: len(self._workers)]
         taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
-        for event in self._totals.complete(taking_part, time.monotonic()):
+        for event in self._totals.complete(taking_part, time.monotonic() - delay_s):
             self._record("round", event)
             if not self._view.is_live:
                 self._view.say(round_line(event, self._num_rounds))

@@ -6,10 +6,12 @@ they do on a full disk, without one.
 
 from __future__ import annotations
 
+import asyncio
 import re
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +24,10 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.cluster.storage.checkpoint import OWNER, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import OWNER, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.cluster.storage.tape import TAPE
@@ -60,6 +64,12 @@ def trained(job: Job) -> tuple[Engine, Replica, MethodState]:
     _, (replica,) = engine.new_replicas(1)
     engine.train(replica, 2)
     return engine, replica, job.method.init(replica)
+
+
+def saver_in(folder: Path, warn: Callable[[str], None]) -> Saver:
+    progress = ProcessProgress()
+    in_thread = partial(asyncio.to_thread, progress.run)
+    return Saver(WorkerCheckpoints(folder, "1" * 32), progress, in_thread=in_thread, warn=warn)
 
 
 def names(folder: Path) -> list[str]:
@@ -155,23 +165,24 @@ def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
 async def test_training_goes_on_while_a_disk_is_full_for_a_while(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, told = job_of(TinyMLP(num_hidden=500)), list[str]()
-    _, replica, state = trained(job)
-    process = WorkerProcess(
-        job, ProcessLink("127.0.0.1:1"), events=lambda kind, fields: told.append(fields["message"])
-    )
-    process._replica, process._checkpoints = replica, WorkerCheckpoints(tmp_path, "1" * 32)
+    told: list[str] = []
+    _, replica, state = trained(job_of(TinyMLP(num_hidden=500)))
+    take = partial(Snapshot.of_worker, replica, state)
+    saver = saver_in(tmp_path, told.append)
     with no_room_beyond(100):
-        await process._save(state)
-    assert len(told) == 1 and "cannot write checkpoint" in told[0]
-    await process._save(state)
-    assert process._checkpoints.numbers() == (0,)
+        await saver.save(take)
+        await saver.save_in_background(take, workers_here=1)
+        await saver.finish()
+    assert len(told) == 2 and all("cannot write checkpoint" in message for message in told)
+    await saver.save(take)
+    assert WorkerCheckpoints(tmp_path).numbers() == (0,)
     with no_room_beyond(100):
         with pytest.raises(OSError, match="cannot write checkpoint"):  # nothing makes up for it
-            await process._save(state, is_last=True)
-        monkeypatch.setattr("gossamer.cluster.process.worker.UNSAVED_AT_MOST_S", 0.0)
+            await saver.save(take, is_last=True)
+        monkeypatch.setattr("gossamer.cluster.process.saving.UNSAVED_AT_MOST_S", 0.0)
+        await saver.save_in_background(take, workers_here=1)
         with pytest.raises(OSError, match="cannot write checkpoint"):
-            await process._save(state)
+            await saver.finish()
 
 
 async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path: Path) -> None:
@@ -179,11 +190,11 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     _, replica, state = trained(job)
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
-        process.root, process._checkpoints = tmp_path, WorkerCheckpoints(tmp_path, "1" * 32)
+        process._saver = saver_in(tmp_path, lambda _: None)
         process._replica, process._in_method = replica, True
         state.rounds_completed = process.progress.rounds_completed = job.checkpoint_every
         with no_room_beyond(100) if is_full else nullcontext():
-            await process._save(state)
+            await process._save(state, may_overlap=False)
         assert process.end_after_round() == is_full
 
 

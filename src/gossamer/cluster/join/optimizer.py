@@ -116,7 +116,7 @@ class UserOptimizer:
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
-        """Return this process's share of moments and counters, on the CPU.
+        """Return this process's share of moments and counters, not copied from their device.
 
         The result is empty if `check` has warned.
         """
@@ -125,7 +125,7 @@ class UserOptimizer:
         kept = {name: value for _, name, value in self._values()}
         return with_plain_values(
             {
-                name: self._whole(value).cpu() if isinstance(value, Tensor) else value
+                name: self._whole(value) if isinstance(value, Tensor) else value
                 for name, value in kept.items()
             }
         )

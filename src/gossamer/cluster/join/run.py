@@ -46,7 +46,7 @@ from gossamer.cluster.join.site import Site
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.base import Events, silent
+from gossamer.cluster.process.base import LONG_VECTOR, Events, silent
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
@@ -327,7 +327,10 @@ class Run:
     def __enter__(self) -> Run:
         self._check_new()
         self._is_inside = True
-        may_be_unsaved = self._options.folder is not None and self._options.checkpoint_every != 1
+        trains_while_saving = self._own.layout.numel >= LONG_VECTOR
+        may_be_unsaved = self._options.folder is not None and (
+            self._options.checkpoint_every != 1 or trains_while_saving
+        )
         self._signals = SavingSignals(is_wanted=may_be_unsaved and self._site.size == 1)
         try:
             self._own.begin()

@@ -1,8 +1,8 @@
 """A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary.
 
-On a signal, a worker with unsaved rounds completes its round and saves it, which needs no
-coordinator. A learner of a large model writes a copy of its state while it trains the next round,
-if memory and the disk's speed allow it.
+A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`). On a
+signal it ends when the newest one is written. If it has rounds that no checkpoint has, it completes
+its round and saves it, which needs no coordinator.
 
 Programs with `gossamer.join` have no launcher to average their models, so unless
 `Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
@@ -12,11 +12,10 @@ tape. A worker that returns after another has finished saves no model.
 from __future__ import annotations
 
 import asyncio
-import math
 import tempfile
 import time
-from collections.abc import Awaitable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +26,7 @@ from gossamer.cluster.export import read_vectors
 from gossamer.cluster.job import Job, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
@@ -38,11 +38,10 @@ from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors, tensors_by_name
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
-from gossamer.membership.protocol import PEERS_SHOWN, Entry, Standing, Status
+from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor
-from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
@@ -50,7 +49,6 @@ from gossamer.utils.run_files import FINAL, worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
-UNSAVED_AT_MOST_S = 600.0  # long enough to make room on a disk
 
 
 class WorkerProcess(Process, Worker):
@@ -70,6 +68,7 @@ class WorkerProcess(Process, Worker):
     handles_signals = False  # in a user's program: they call `end_after_round`
 
     _checkpoints: WorkerCheckpoints | None = None
+    _saver: Saver | None = None  # of those checkpoints
 
     def __init__(
         self,
@@ -94,12 +93,8 @@ class WorkerProcess(Process, Worker):
         self._moments = job.moments
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
-        self._unsaved_since_s = math.inf  # the first of the consecutive failed checkpoints
         self._moments_of: int | None = None  # round of the checkpoint that gave its moments
-        self._writing: asyncio.Task[None] | None = None  # a checkpoint, during training
-        self._saved_round = 0  # of the checkpoint that it has last written or loaded
-        self._write_s = 0.0  # how long the last checkpoint took
-        self._passed_s = -math.inf  # when the last boundary was passed
+        self._ends_when_written = False  # at a signal: the newest round is being saved
 
     @property
     def worker(self) -> int:
@@ -111,17 +106,35 @@ class WorkerProcess(Process, Worker):
     @property
     def _is_unsaved(self) -> bool:
         """Return whether ending now would lose completed rounds that it can save."""
-        saves = self.root is not None and not self._method.num_syncers  # syncers have their own
-        is_new = self.progress.rounds_completed not in (0, self._saved_round)
-        return is_new and saves and self._in_method
+        if self._saver is None or self._method.num_syncers:  # syncers have their own checkpoints
+            return False
+        is_new = self.progress.rounds_completed not in (0, self._saver.saved_round)
+        return is_new and self._in_method
 
     def end_after_round(self) -> bool:
-        if self._is_unsaved and not self._saves_and_ends:
+        if self._saver is not None and self._is_unsaved and not self._saves_and_ends:
             self._saves_and_ends = True
             completed = self.progress.rounds_completed
+            self._ends_when_written = self._saver.writing_round == completed
+            self.progress.report_now.set()  # a launcher waits for a worker that reports this
             again = " (again: at once)" if isinstance(self.job, Job) else ""
-            self._warn(f"round {completed} is not saved: ending after this round{again}")
+            if self._ends_when_written:
+                self._warn(f"round {completed} is being saved: ending when that is done{again}")
+                self._saver.when_written(self.progress.report_now.set)
+            else:
+                self._warn(f"round {completed} is not saved: ending after this round{again}")
         return self._saves_and_ends
+
+    def cause_of(self, error: BaseException) -> LeaveCause:
+        is_within_round = self._ends_when_written and isinstance(error, Interrupted)
+        return "stopped" if is_within_round else super().cause_of(error)
+
+    async def _leave_folder(self) -> None:
+        try:
+            if self._saver is not None:
+                await self._saver.close()
+        finally:
+            await super()._leave_folder()
 
     async def _close(self) -> None:
         self._end_training()
@@ -152,6 +165,13 @@ class WorkerProcess(Process, Worker):
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
+            self._saver = Saver(
+                self._checkpoints,
+                self.progress,
+                in_thread=self._in_thread,
+                warn=self._warn,
+                on_saved=(lambda: None) if self._copies is None else self._copies.push,
+            )
             if self._keeps_journal:
                 self._journal = Journal(root, self._about_run(), self._warn)
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
@@ -202,6 +222,12 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._warn_of_cut_off()
+            if self._ends_when_written and not self._is_unsaved:
+                self.stop()
+                raise Interrupted(
+                    f"stopped after saving round {progress.rounds_completed} in {self.root}; the "
+                    f"same command continues from there"
+                )
             is_held_up = progress.repeats and self._transport.unreached  # not by a slow peer
             if self._saves_and_ends and is_held_up and not self._client.connected:
                 self.stop()  # a peer has ended first, and only the coordinator could leave it out
@@ -279,7 +305,8 @@ class WorkerProcess(Process, Worker):
             try:
                 await super()._run_method(state)
             finally:
-                await self._finish_writing()
+                if self._saver is not None:
+                    await self._saver.close()
         if average is not None:
             await self._in_thread("loading the final average", self._load_average, average)
         elif ends_with_average:
@@ -406,7 +433,8 @@ class WorkerProcess(Process, Worker):
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
             return state
 
-        self._saved_round = round_index
+        if self._saver is not None:
+            self._saver.saved_round = round_index
         return await self._in_thread("loading a checkpoint", load)
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
@@ -461,25 +489,22 @@ class WorkerProcess(Process, Worker):
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Send the state to joiners, save it, and report the round."""
         index = state.rounds_completed
-        round_s = time.monotonic() - self._passed_s
-        await self._finish_writing()
+        self._ends_when_written = False  # there is a newer round to save
         try:
             await self._at_boundary(ctx, state)
         except OutOfSync:
             if self._entered.start == "donor" and self._entered.round == index:
-                await self._save(state)  # its donor is lost, and nobody else may have this state
+                # Its donor is lost, and nobody else may have this state.
+                await self._save(state, may_overlap=False)
             raise
         every = self.job.checkpoint_every
         is_last = self._is_last(state)
-        due = is_last or (every and index % every == 0)
-        snapshot = None
-        if index and due:
-            if not is_last and index < ctx.num_rounds:
-                snapshot = await self._copy_to_save(state, round_s)
-            if snapshot is None:
-                await self._save(state, is_last=is_last)
-                # A signal may have come meanwhile.
-                is_last = is_last or (self._saved_round == index and self._is_last(state))
+        if index and (is_last or (every and index % every == 0)):
+            may_overlap = self._is_large and not is_last and index < ctx.num_rounds
+            await self._save(state, may_overlap=may_overlap, is_last=is_last)
+            if not is_last and self._saver is not None and self._is_last(state):  # a signal came
+                await self._saver.finish()
+                is_last = self._saver.saved_round == index
         progress = self.progress
         self._warn_of_equal_work()
         fields = {
@@ -490,81 +515,41 @@ class WorkerProcess(Process, Worker):
             "activity": ctx.round_activity,
             **progress.totals(),
         }
-        if snapshot is None:
-            self._events("boundary", fields)
-        else:
-            self._writing = asyncio.create_task(self._write_behind(snapshot, fields), name="saving")
-        self._passed_s = time.monotonic()
+        self._report_boundary(fields)
         if is_last:
             done = await self._end_in_order(state)
             if self._checkpoints is not None:
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done
 
-    async def _copy_to_save(self, state: MethodState, round_s: float) -> Snapshot | None:
-        """Return a copy of a learner's state, to write during training; None: save it now.
-
-        That needs room for the copy, and a disk that is done well within a round: otherwise a crash
-        could cost two rounds. Small models are saved in no time.
-        """
-        is_learner = self._method.num_syncers > 0 and self._checkpoints is not None
-        if not is_learner or not self._is_large or 2 * self._write_s > round_s:
-            return None
-        snapshot = Snapshot.of_worker(self._replica, state)
-        size = sum(tensor.nbytes for tensor in snapshot.tensors.values())
-        if size * self.job.training.workers > (free_host_bytes() or 0) / 2:  # all may be here
-            return None
-        return await self._in_thread("copying its state for a checkpoint", snapshot.copied)
-
-    async def _write_behind(self, snapshot: Snapshot, fields: dict[str, Any]) -> None:
-        """Write a checkpoint, then report its round: listeners count on finding it."""
-        assert self._checkpoints is not None
-        write = self._checkpoints.write
-        writing = asyncio.to_thread(self.progress.run, "saving a checkpoint", write, snapshot)
-        await self._written(writing, snapshot.number)
-        self._events("boundary", fields)
-
-    async def _finish_writing(self) -> None:
-        """Wait for the checkpoint that is being written, if there is one. Raises its error."""
-        if self._writing is not None:
-            await asyncio.wait([self._writing])  # the write survives a cancellation
-            done = self._writing
-            self._writing = None
-            done.result()
-
-    async def _save(self, state: MethodState, *, is_last: bool = False) -> None:
-        """Write a checkpoint now, if this worker has a folder."""
-        if self._checkpoints is not None:
-            saved = self._replica, state, self.left_out
-            work = self._in_thread("saving a checkpoint", self._checkpoints.save, *saved)
-            await self._written(work, state.rounds_completed, is_last=is_last)
-
-    async def _written(
-        self, writing: Awaitable[Path], number: int, *, is_last: bool = False
-    ) -> None:
-        """Wait until a checkpoint is written, and have it copied to the run's URL.
-
-        If one fails that is not the last, training continues for a while: the disk may have room
-        again by the next one, or the file server be back.
-        """
-        began_s = time.monotonic()
-        try:
-            await writing
-        except OSError as error:
-            now_s = time.monotonic()
-            self._unsaved_since_s = min(now_s, self._unsaved_since_s)
-            if is_last or now_s - self._unsaved_since_s >= UNSAVED_AT_MOST_S:
-                raise
-            self._warn(
-                f"{error}; this worker trains on, tries again at its next checkpoint, and ends if "
-                f"none can be written for {UNSAVED_AT_MOST_S:g} s"
-            )
+    def _report_boundary(self, fields: dict[str, Any]) -> None:
+        """Report a round when the checkpoints up to it are written: listeners read them."""
+        if self._saver is not None:
+            self._saver.check()
+        if self._saver is None or self._saver.writing_round is None:
+            self._events("boundary", fields)
             return
-        self._saved_round = number
-        self._unsaved_since_s = math.inf
-        self._write_s = time.monotonic() - began_s
-        if self._copies is not None:
-            self._copies.push()
+        passed_s = time.monotonic()
+        self._saver.when_written(
+            lambda: self._events("boundary", {**fields, "delay_s": time.monotonic() - passed_s})
+        )
+
+    async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
+        """Write a checkpoint, if this worker has a folder; during training if it `may_overlap`."""
+        if self._saver is None:
+            return
+        take = partial(Snapshot.at_boundary, self._replica, state, self.left_out)
+        if may_overlap:
+            await self._saver.save_in_background(take, self._workers_here())
+        else:
+            await self._saver.save(take, is_last=is_last)
+
+    def _workers_here(self) -> int:
+        """Return the number of workers that take part and listen at this one's host."""
+        view = self._newest_view()
+        workers = {*view.running_workers(), *view.joining_workers()}
+        hosts = {peer.worker: peer.address.rpartition(":")[0] for peer in view.peers}
+        return max(1, sum(hosts.get(worker) == hosts.get(self.peer_id) for worker in workers))
 
     def _warn_of_equal_work(self) -> None:
         """Warn once if two workers have trained on the same batches in two rounds in a row.

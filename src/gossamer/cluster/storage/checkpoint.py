@@ -47,7 +47,6 @@ from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
 from gossamer.runtime.state_transfer import check_model
-from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
     FolderLock,
@@ -95,9 +94,12 @@ class Snapshot(NamedTuple):
         }
         return cls(state.rounds_completed, tensors, document)
 
-    def copied(self) -> Snapshot:
-        """Return a copy of a worker's snapshot in host memory, so that training can continue."""
-        return self._replace(tensors={name: host_copy(t) for name, t in self.tensors.items()})
+    @classmethod
+    def at_boundary(cls, replica: Replica, state: MethodState, left_out: Sequence[int]) -> Snapshot:
+        """Do as `of_worker` does; the parameters stand for the tensors that equal them there."""
+        snapshot = cls.of_worker(replica, state, left_out)
+        equal = {f"state.{name}": replica.parameters for name in state.equals_parameters}
+        return snapshot._replace(tensors=snapshot.tensors | equal)
 
 
 class Checkpoints:
@@ -262,8 +264,9 @@ class Checkpoints:
         }
         try:
             with written_atomically(folder) as temporary:
-                write_tensors(temporary / self.file, tensors)
-                checksums = seal(temporary, document, self._write_parts(number, temporary, parts))
+                known = {self.file: write_tensors(temporary / self.file, tensors)}
+                known |= self._write_parts(number, temporary, parts)
+                checksums = seal(temporary, document, known)
                 self._check_owner()  # writing takes long, and longer if the process was frozen
         except OSError as error:
             raise OSError(f"cannot write checkpoint {folder}: {error}") from None
@@ -280,23 +283,23 @@ class Checkpoints:
     def _write_parts(
         self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
     ) -> dict[str, int]:
-        """Write the changed parts, hard-link the others, and return the checksums of the latter.
+        """Write the changed parts, hard-link the others, and return the checksums of all.
 
-        They are linked to the checkpoint that is about to be removed. So those that are kept share
+        Links are to the checkpoint that is about to be removed. So those that are kept share
         no file, and a damaged file spoils only one of them. One part after the other is
         written again in any case, so that damage does not last.
         """
         oldest = number - self.kept
-        linked = {}
+        checksums = {}
         for index, (name, tensors) in enumerate(parts.items()):
             is_renewed = index == number // self.kept % len(parts)
             if name in self._written.get(oldest, ()) and not is_renewed:
                 with suppress(OSError):  # the file system has no hard links
                     (folder / name).hardlink_to(self._folder(oldest) / name)
-                    linked[name] = self._written[oldest][name]
-            if name not in linked:
-                write_tensors(folder / name, tensors)
-        return linked
+                    checksums[name] = self._written[oldest][name]
+            if name not in checksums:
+                checksums[name] = write_tensors(folder / name, tensors)
+        return checksums
 
 
 class WorkerCheckpoints(Checkpoints):

@@ -60,7 +60,7 @@ class Journal:
         if kind == "joined":  # skip the rounds that the others did without this worker
             self._totals.rounds_reported = max(self._totals.rounds_reported, fields["round"])
         if kind == "boundary":
-            now_s = time.monotonic()
+            now_s = time.monotonic() - fields.get("delay_s", 0.0)  # it waited for its checkpoint
             self._totals.boundary(0, fields, now_s)
             if (activity := fields.get("activity")) is not None:
                 about = {"worker": self._about["worker"], "round": fields["round"]}

@@ -10,6 +10,7 @@ import json
 import os
 import tempfile
 import weakref
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -36,8 +37,11 @@ def storable(tensor: Tensor) -> Tensor:
     return tensor.to(torch.complex64 if tensor.is_complex() else torch.float32)
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
-    """Write a file and wait until the disk has it. Raises `OSError`; part of it may be there."""
+def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> int:
+    """Write a file, wait until the disk has it, and return its CRC-32.
+
+    Raises `OSError`; part of the file may be there.
+    """
     # Largest elements first, so that each tensor lies at a multiple of its element's size.
     ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
     header: dict[str, dict[str, object]] = {}
@@ -52,18 +56,22 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
+    text = len(text).to_bytes(8, "little") + text
+    checksum = zlib.crc32(text)
     with path.open("wb") as file:
-        file.write(len(text).to_bytes(8, "little") + text)
+        file.write(text)
         synced = 0
         for _, tensor in ordered:
             for piece in _pieces(tensor):
                 file.write(piece)
+                checksum = zlib.crc32(piece, checksum)
                 if file.tell() - synced >= _UNSYNCED_BYTES_MAX:
                     file.flush()
                     os.fsync(file.fileno())
                     synced = file.tell()
         file.flush()
         os.fsync(file.fileno())
+    return checksum
 
 
 def _pieces(tensor: Tensor) -> Iterator[memoryview]:
