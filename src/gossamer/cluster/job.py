@@ -58,6 +58,27 @@ class StepEngine(Protocol):
 
 
 @runtime_checkable
+class PartsEngine(Protocol):
+    """A training whose model is not the flat vector, so that parameters are copied between them."""
+
+    copies_parameters: bool
+    """False if the model's tensors are views of the flat vector after all."""
+
+    def begin_method(self) -> None:
+        """Note that the flat vector has the values to continue with, whatever the model has."""
+
+    def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
+        """Do inner steps, and leave the new parameters in the model."""
+
+    def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
+        """Copy slices of the parameters from the model; None: all, and the rest of the replica.
+
+        Args:
+            to_write: they are copied back before the next step.
+        """
+
+
+@runtime_checkable
 class GradientEngine(Protocol):
     """The training of a method that makes its own steps: an `Engine`, or the user's closure."""
 

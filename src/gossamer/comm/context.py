@@ -295,10 +295,26 @@ class Context(Outlet, Protocol):
     def blame(self, error: WorkerFaulty) -> None:
         """Ask the coordinator to evict the workers that keep this round from being completed."""
 
-    async def train(self, num_steps: int) -> TrainReport:
+    async def train(self, num_steps: int, *, in_parts: bool = False) -> TrainReport:
         """Do inner steps on `replica`. Other tasks of this worker make progress meanwhile.
 
+        Args:
+            in_parts: until it trains again, the method uses only the slices of `replica.parameters`
+                that it passes to `refresh_parameters`. With `gm.join` that saves copies of all the
+                others from and to the user's model. Boundaries refresh all, to be read.
+
         Raises `NonFiniteError` where the loss or a parameter stops being finite.
+        """
+
+    async def refresh_parameters(self, slices: Sequence[slice], *, to_write: bool = False) -> None:
+        """Bring slices of `replica.parameters` up to date after `train(..., in_parts=True)`.
+
+        Call it between trainings. Simulated time stands still, and it is no event of a tape.
+
+        Args:
+            to_write: the method changes them before it trains again.
+
+        Raises `NonFiniteError` as `train` does.
         """
 
     async def gradient(self) -> Tensor:

@@ -30,9 +30,10 @@ Departures  Where K = M learners wait for the update when it is due (`waits`): t
             from what the learner last received, not from the syncer's newest value. What one norm
             of a merge spans is left open in the paper (`merge_norm`). Updates are applied tau steps
             after the pull. A pull gets the fragment as it is when it arrives, perhaps some steps
-            after the report. The grace window counts with the slowest learner's median step, in the
-            paper with running averages. Each learner does `train.rounds` cycles of its own; in the
-            paper all end together, when the syncer has done T steps (here: `train.tokens`).
+            after the report; a process with a large model, or a user's on a device, answers when
+            its step has ended. The grace window counts with the slowest learner's median step, in
+            the paper with running averages. Each learner does `train.rounds` cycles of its own; in
+            the paper all end together, when the syncer has done T steps (here: `train.tokens`).
             A merge has fewer than K learners where fewer are there, or answer within the deadline.
             Buffers are each learner's.
 
@@ -46,7 +47,7 @@ Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equa
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
             by the syncers to each learner and cycle: P values, encoded, and 9 bytes a pull
             among S syncers that divide M learners, in each cycle: (M - M/S + S - 1) P values
-            extra memory: learner 2 P (anchor, host copy), syncer 2 P (Theta, v)
+            extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v)
 
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
@@ -108,7 +109,7 @@ from gossamer.mixing.merge import merge_fragment, token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.training.layout import ParameterLayout, Slot, gather, scatter
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 
 PAPER_FRAGMENTS = 24
 EMBEDDINGS = ("embedding*", "*.embedding*", "*embed_tokens*")  # of types that are not torch's
@@ -312,18 +313,21 @@ class DecoupledDiLoCo(Method):
         )
 
     async def run(self, ctx: Context, state: MethodState) -> None:
-        copy = await ctx.compute(ctx.replica.parameters.clone)
-        learner = _Learner(self, with_letters(ctx), state_of(LearnerState, state), copy)
+        ctx = with_letters(ctx)
+        copy = None
+        if not ctx.answers_between_steps:
+            copy = await ctx.compute(ctx.replica.parameters.clone)
+        learner = _Learner(self, ctx, state_of(LearnerState, state), copy)
         kept = "lost"  # what becomes of tokens that no merge has had
         if not learner.ctx.continues:
             await learner.receive()  # updates may have been merged during the state transfer
         try:
             async for round_ in ctx.rounds(learner.state):
                 async with ctx.task_group() as tasks:
-                    host = tasks.start(learner.serve())
+                    serving = tasks.start(learner.serve())
                     await learner.train(round_.index)
                     async with learner.lock:  # an answer that was begun is sent
-                        host.cancel()
+                        serving.cancel()
                 learner.unmerged.end_round(round_.index)
             learner.check_result()
             kept = "pending"
@@ -521,24 +525,25 @@ class _Learner:
     """One learner: its training steps, and its answers to the syncers' pulls.
 
     Args:
-        host: a copy of the parameters [P], which is kept as they were after the last whole step.
+        copy: of the parameters [P], kept as they were after the last whole step, to answer pulls
+            during the next one; None: pulls wait for the end of the step.
 
     Attributes:
         lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
     """
 
     def __init__(
-        self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState, host: Tensor
+        self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState, copy: Tensor | None
     ) -> None:
         self.method = method
         self.ctx = ctx
         self.state = state
         self.fragments = method.cut(ctx.replica.layout)
-        self.host = host
+        self.copy = copy
         self.lock = asyncio.Lock()
         self.schedule = Schedule(len(self.fragments), method.inner_steps)
         self.in_step = method._in_step(ctx)
-        self.likes = [self.host[: part.numel] for part in self.fragments]  # for checks of updates
+        self.likes = [state.anchor[: part.numel] for part in self.fragments]  # to check updates
         if not ctx.continues:
             state.heard.zero_()
             state.step_times = []
@@ -587,15 +592,15 @@ class _Learner:
         """Train, report, and take the updates that are due."""
         ctx = self.ctx
         state = self.state
-        began_s = ctx.now()
-        report = await ctx.train(1)
-        self.times.add(ctx.now() - began_s)
-        self.merges.step()
-        async with self.lock:
-            state.step += 1
-            state.steps += 1
-            state.tokens += report.num_samples
-            await ctx.compute(self.host.copy_, ctx.replica.parameters)
+        if self.copy is None:
+            async with self.lock:
+                report = await self._train()
+                self._count(report)
+        else:
+            report = await self._train()
+            async with self.lock:
+                self._count(report)
+                await ctx.compute(self.copy.copy_, ctx.replica.parameters)
         send_report(ctx, state.step, self.times)
         if self.shared is not None:
             self.shared.add(report.num_samples)
@@ -604,8 +609,21 @@ class _Learner:
         if self.in_step:
             await self._await_due()
 
+    async def _train(self) -> TrainReport:
+        """Do one step, and note its time."""
+        began_s = self.ctx.now()
+        report = await self.ctx.train(1, in_parts=self.copy is None)
+        self.times.add(self.ctx.now() - began_s)
+        self.merges.step()
+        return report
+
+    def _count(self, report: TrainReport) -> None:
+        self.state.step += 1
+        self.state.steps += 1
+        self.state.tokens += report.num_samples
+
     async def serve(self) -> None:
-        """Answer pulls from the host's copy of the parameters, while training continues."""
+        """Answer pulls with the parameters as of the last whole step."""
         seen = 0
         while True:
             async with self.lock:
@@ -623,7 +641,8 @@ class _Learner:
             part = self.fragments[pull.note[0]]
             p = part.index
             note = (int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
-            values = (state.anchor, self.host)
+            await ctx.refresh_parameters(part.slices)
+            values = (state.anchor, ctx.replica.parameters if self.copy is None else self.copy)
             await answer_pull(ctx, pull, part, values, note, beside=beside)
             state.pulled[p] = state.step
             if state.asked[p] < 0:
@@ -646,7 +665,8 @@ class _Learner:
         if self.method.blend:
             values = values.lerp(gather(parameters, part.slices), self.method.blend)
         scatter(parameters, part.slices, values)
-        scatter(self.host, part.slices, values)
+        if self.copy is not None:
+            scatter(self.copy, part.slices, values)
 
     async def _receive(self) -> None:
         ctx = self.ctx
@@ -667,6 +687,7 @@ class _Learner:
             state.pulled[p] = -1
             if version <= int(state.versions[p]):
                 continue
+            await ctx.refresh_parameters(part.slices, to_write=True)
             await ctx.compute(self._apply, part, update.payload)
             # What was merged before the first pull came from an earlier process of this learner.
             is_mine = 0 <= int(state.asked[p]) <= merged_in

@@ -141,11 +141,12 @@ class StreamingDiLoCo(Method):
             step = 0
             for turn, (arrival, part) in enumerate(arrivals):
                 if round_.index == 0 and arrival <= tau:  # it would have left before any step
-                    await ctx.train(arrival - step)
+                    await ctx.train(arrival - step, in_parts=True)
                     step = arrival
                     continue
                 if arrival - tau > step:
-                    await ctx.train(arrival - tau - step)
+                    await ctx.train(arrival - tau - step, in_parts=True)
+                await ctx.refresh_parameters(part.slices)
                 delta = await ctx.compute(self._outer_gradient, replica, state, part)
                 async with ctx.task_group() as tasks:
                     averaging = tasks.start(
@@ -154,7 +155,7 @@ class StreamingDiLoCo(Method):
                         )
                     )
                     if tau:
-                        await ctx.train(tau)
+                        await ctx.train(tau, in_parts=True)
                 agreed = averaging.result()
                 step = arrival
                 await ctx.compute(
@@ -166,6 +167,7 @@ class StreamingDiLoCo(Method):
                     learning_rate=self.outer_learning_rate,
                     momentum=self.outer_momentum,
                 )
+                await ctx.refresh_parameters(part.slices, to_write=True)
                 await ctx.compute(self._receive, replica, state, part)
             await synchronise_buffers(ctx, agreed, agreed.members.workers)
 

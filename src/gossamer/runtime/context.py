@@ -48,7 +48,7 @@ from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
-from gossamer.runtime.interfaces import Endpoint, Recorder, Trainer
+from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
@@ -117,7 +117,8 @@ class WorkerContext(Outlet, Mail):
         recorder: records the answers that the method gets, or replays them; None: neither.
         patience: extends waits for slow peers; None in a replay, whose tape says how each wait
             ended.
-        continues, estimates_tokens: see `gossamer.comm.syncers.letters.LetterContext`.
+        continues, estimates_tokens, answers_between_steps: see
+            `gossamer.comm.syncers.letters.LetterContext`.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -125,6 +126,7 @@ class WorkerContext(Outlet, Mail):
     patience: Patience | None = None
     failure: str | None = None
     estimates_tokens: bool = True
+    answers_between_steps: bool = False
 
     def __init__(
         self,
@@ -162,6 +164,7 @@ class WorkerContext(Outlet, Mail):
         self.cuts_averages = cuts_averages
         self._settings = training
         self._trainer = trainer
+        self._parts = trainer if isinstance(trainer, PartsTrainer) else None
         self._endpoint = endpoint
         self._in_thread = in_thread
         self._copies = not endpoint_copies
@@ -468,10 +471,15 @@ class WorkerContext(Outlet, Mail):
 
     # ------------------------------------------------------------------------------------- training
 
-    async def train(self, num_steps: int) -> TrainReport:
-        report = await self._training("train", self._trainer.train(num_steps))
+    async def train(self, num_steps: int, *, in_parts: bool = False) -> TrainReport:
+        train = self._parts.train_in_parts if in_parts and self._parts else self._trainer.train
+        report = await self._training("train", train(num_steps))
         self._count(report)
         return report
+
+    async def refresh_parameters(self, slices: Sequence[slice], *, to_write: bool = False) -> None:
+        if self._parts is not None:
+            await self._parts.refresh(slices, to_write=to_write)
 
     async def gradient(self) -> Tensor:
         gradient, report = await self._training("gradient", self._trainer.gradient())
@@ -509,6 +517,8 @@ class WorkerContext(Outlet, Mail):
         if self.worker in self.syncers:  # a syncer is in no round
             await self._pass_boundary(state)
             return
+        if self._parts is not None:
+            await self._parts.refresh(None)
         progress = self.progress
         self.round_index = state.rounds_completed
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
@@ -56,6 +56,17 @@ class Trainer(Protocol):
 
     async def predict(self) -> Tensor:
         """Return log-probabilities on the probe batch."""
+
+
+@runtime_checkable
+class PartsTrainer(Protocol):
+    """A `Trainer` that saves work if the method uses only parts of the parameters."""
+
+    async def train_in_parts(self, num_steps: int) -> TrainReport:
+        """Do inner steps, after which the parameters are undefined until `refresh`."""
+
+    async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
+        """See `Context.refresh_parameters`; None: the whole replica, at a boundary."""
 
 
 R = TypeVar("R")

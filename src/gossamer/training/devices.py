@@ -90,18 +90,44 @@ def current_device(device: torch.device) -> AbstractContextManager[object]:
 
 
 def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
-    """Return a thread whose current device is `device`, with the caller's default device."""
+    """Return a thread whose current device is `device`, with the caller's defaults.
+
+    These are its default device, and its current stream.
+    """
     default = torch.get_default_device()
+    stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
 
     def begin() -> None:
         if device.type not in _IN_HOST_MEMORY:
             module = torch.get_device_module(device)
             if hasattr(module, "set_device"):
                 module.set_device(device)
+        if stream is not None:
+            torch.cuda.set_stream(stream)
         if default.type != "cpu":
             torch.set_default_device(default)
 
     return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=begin)
+
+
+@contextmanager
+def own_stream(device: torch.device) -> Iterator[None]:
+    """Give this thread a new CUDA stream within the block, whose work has ended after it."""
+    if device.type != "cuda":
+        yield
+        return
+    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
+    with torch.cuda.device(device), torch.cuda.stream(stream):
+        try:
+            yield
+        finally:
+            stream.synchronize()
+
+
+def finish_queued(device: torch.device) -> None:
+    """Wait for the work in this thread's CUDA stream, so that other streams may use its results."""
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
 
 
 def numerics_of(device: torch.device) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -119,6 +120,16 @@ class ParameterLayout:
     def views(self, flat: Tensor) -> dict[str, Tensor]:
         """Return each tensor by name, as a view of `flat` [P]."""
         return {s.name: flat[s.offset : s.end].view(s.shape) for s in self.slots}
+
+    def slots_in(self, slices: Sequence[slice]) -> list[int]:
+        """Return the indices of the slots that overlap any of these slices of the flat vector."""
+        found: set[int] = set()
+        for part in slices:
+            start, stop, _ = part.indices(self.numel)
+            first = bisect_right(self.slots, start, key=lambda slot: slot.end)
+            last = bisect_left(self.slots, stop, key=lambda slot: slot.offset)
+            found.update(range(first, last) if start < stop else ())
+        return sorted(found)
 
     def select(self, patterns: Sequence[str]) -> tuple[slice, ...]:
         """The slices of the flat vector whose names match any of the globs, neighbours merged.

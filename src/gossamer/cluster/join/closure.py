@@ -12,8 +12,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
-from gossamer.cluster.join.parameters import MasterWeights, UserParameters
+from gossamer.cluster.join.parameters import MasterWeights, Slots, UserParameters
 from gossamer.cluster.join.site import Site, is_same_memory
+from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
 from gossamer.training.devices import Generators
@@ -32,16 +33,20 @@ class PointParameters(UserParameters):
     The model shares no memory with the flat vector, which only the method writes to.
     """
 
-    def __init__(self, model: nn.Module, master_weights: MasterWeights | None, site: Site) -> None:
-        super().__init__(model, master_weights, site)
+    def __init__(
+        self,
+        model: nn.Module,
+        master_weights: MasterWeights | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> None:
+        super().__init__(model, master_weights, site, state_on)
         for own, _, flat in self._parameters():
             if is_same_memory(own, flat.view(own.shape)):
                 own.data = own.data.clone()
 
-    def take(self) -> None:
-        """Copy the model's buffers to the flat vectors."""
-        self._buffers = self._buffers.moved_with(self.model)
-        self._buffers.store(self.model, self.floats, self.integers)
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Do nothing: training changes no parameter of this model."""
 
     def evaluate(self, closure: Closure, points: Sequence[Tensor]) -> tuple[list[Tensor], float]:
         """Return the closure's gradient [P] at each point, and its loss at the first one.
@@ -52,7 +57,7 @@ class PointParameters(UserParameters):
         owns = [own for own, _, _ in self._parameters()]
         generators = [Generators(device) for device in dict.fromkeys(own.device for own in owns)]
         drawn = [each.states() for each in generators]
-        self.take()
+        self.take_buffers()
         floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
         gradients: list[Tensor] = []
         losses: list[float] = []
@@ -149,10 +154,17 @@ class ClosureEngine(UserEngine):
         *,
         predict: Predict | None,
         site: Site,
+        state_on: StateOn = "auto",
     ) -> ClosureEngine:
         """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
         engine = cls.of(
-            model, optimizer, scheduler, predict=predict, master_weights=None, site=site
+            model,
+            optimizer,
+            scheduler,
+            predict=predict,
+            master_weights=None,
+            site=site,
+            state_on=state_on,
         )
         assert isinstance(engine, cls)
         engine._method = method

@@ -19,10 +19,12 @@ from gossamer.cluster.join.optimizer import (
     UserOptimizer,
     UserSchedule,
 )
-from gossamer.cluster.join.parameters import MasterWeights, UserParameters, unwrapped
+from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
+from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
+from gossamer.training.devices import finish_queued, to_device, to_host
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.tensors import is_finite
@@ -54,6 +56,9 @@ class UserEngine:
 
     Each process of a site has a `UserEngine`, whose user's thread does the same. Only the first
     process has a network thread, and broadcasts its requests to the others.
+
+    After `train_in_parts` the model is ahead of the flat vector, and only the parameters that the
+    method asks for are copied. Each process derives from the commands which those are.
     """
 
     _values_type = UserParameters
@@ -67,16 +72,17 @@ class UserEngine:
         schedule: UserSchedule | None = None,
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
+        state_on: StateOn = "auto",
     ) -> None:
         self.site = site
         self._predict = predict
         self.optimizer = optimizer
         self._schedule = schedule
-        self.values = self._values_type(model, master_weights, site)
+        self.values = self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
         self._turns = Handoff()
-        ask = self._turns.ask
+        ask = self._ask
         self._moments = None if optimizer is None else UserMoments(lambda: ask(Asked("moments")))
         self.replica = Replica(
             worker=0,
@@ -91,6 +97,13 @@ class UserEngine:
         self._first_schedule = {} if schedule is None else schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
+        self._watched: set[int] | None = None  # slots that the check samples; None: all
+        self._all_slots = frozenset(range(len(self.layout.slots)))
+        self._behind: set[int] = set()  # slots that the model has newer values of than the vector
+        self._written = set(self._all_slots)  # slots that the method may have changed
+        self.copies_parameters = True
+        self._in_parts = False  # of the present turn
+        self._method_is_new = False  # and the site's processes have not been told
         self._first: Tensor | None = None  # sample before the first turn
         self.outcome: EndOfPart | None = None
         """How this worker's part has ended; set on all processes of a site at the same step."""
@@ -119,6 +132,7 @@ class UserEngine:
         predict: Predict | None,
         master_weights: MasterWeights | None,
         site: Site,
+        state_on: StateOn = "auto",
     ) -> UserEngine:
         """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
         optimizers, schedulers = _each(optimizer), _each(scheduler)
@@ -133,7 +147,13 @@ class UserEngine:
                 )
             schedule = UserSchedule(schedulers, state)
         return cls(
-            model, state, predict, schedule=schedule, master_weights=master_weights, site=site
+            model,
+            state,
+            predict,
+            schedule=schedule,
+            master_weights=master_weights,
+            site=site,
+            state_on=state_on,
         )
 
     # --------------------------------------------------------------------------- the network thread
@@ -161,8 +181,32 @@ class UserEngine:
 
         Raises `ConfigError` if the optimizer has overwritten the average of the workers.
         """
-        asked = Asked("train", num_steps, on_step or (lambda: None))
-        loss, num_samples, is_overwritten = self._turns.ask(asked)
+        report = self._train(Asked("train", num_steps, on_step or (lambda: None)))
+        self._check_finite([self.values.flat])
+        return report
+
+    def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
+        """Do steps as `train` does, but leave the new parameters in the model; see `refresh`."""
+        return self._train(Asked("train", num_steps, on_step, in_parts=True))
+
+    def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
+        """See `gossamer.cluster.job.PartsEngine`. Raises `NonFiniteError`."""
+        flat = self.values.flat
+        slots = None if slices is None else self.layout.slots_in(slices)
+        self._ask(Asked("refresh", slots=slots, to_write=to_write))
+        self._check_finite([flat] if slices is None else [flat[part] for part in slices])
+
+    def begin_method(self) -> None:
+        """See `gossamer.cluster.job.PartsEngine`."""
+        self._method_is_new = True
+
+    def _ask(self, asked: Asked) -> Any:
+        """Return the answer of the user's thread, which may use another stream of the device."""
+        finish_queued(self.values.device)
+        return self._turns.ask(asked)
+
+    def _train(self, asked: Asked) -> TrainReport:
+        loss, num_samples, is_overwritten = self._ask(asked)
         if is_overwritten:
             raise ConfigError(
                 "the optimizer has overwritten the average of the workers: it keeps its own copy "
@@ -170,14 +214,17 @@ class UserEngine:
                 "`master_weights=`, a function that returns these copies by parameter name, so "
                 "that they are updated too"
             )
-        if not is_finite(self.values.flat):
+        return TrainReport(asked.num_steps, loss, num_samples)
+
+    def _check_finite(self, parts: Sequence[Tensor]) -> None:
+        replica = self.replica
+        if not all(map(is_finite, parts)):
             raise NonFiniteError(
                 "a parameter",
                 worker=replica.worker,
                 step=replica.steps_completed,
                 learning_rate=replica.learning_rate,
             )
-        return TrainReport(num_steps, loss, num_samples)
 
     def scratch(self) -> Tensor:
         """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
@@ -192,12 +239,11 @@ class UserEngine:
                 "this method compares predictions: give `predict=`, a function of the model that "
                 "returns its logits on a fixed batch, the same on all workers"
             )
-        predictions: Tensor = self._turns.ask(Asked("predict"))
-        return predictions
+        return to_device(self._ask(Asked("predict")), self.replica.parameters.device)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the model's state by name, with the parameters that the workers have agreed on."""
-        named: dict[str, Tensor] = self._turns.ask(Asked("state"))
+        named: dict[str, Tensor] = self._ask(Asked("state"))
         return named
 
     def end(self, outcome: EndOfPart) -> None:
@@ -209,8 +255,10 @@ class UserEngine:
     def begin(self) -> None:
         """Read the model again: the user may have loaded weights since `gm.join`."""
         self.values.read()
+        self.copies_parameters = not self.values.is_shared()
         self.replica.model = self.values.about()
         self._steps = StepCheck()
+        finish_queued(self.values.device)
 
     def close(self) -> None:
         """Stop watching the user's loop."""
@@ -291,7 +339,7 @@ class UserEngine:
             loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
         self._loss_sum = self._loss_sum + loss
         self._num_samples += num_samples
-        if self._overwrites.awaits_steps and self._overwrites.stepped(self.values.sample()):
+        if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):
             self._is_overwritten = True
         self._left -= 1
         try:
@@ -310,11 +358,17 @@ class UserEngine:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
             command = self.site.broadcast(self._next_command)
+            if command.get("method_is_new"):
+                self._behind = set()
+                self._written = set(self._all_slots)
             if command["what"] == "over":
                 self.outcome = EndOfPart(command["summary"], raisable(command["error"]))
                 if self.site.speaks:
                     self.outcome = self._turns.outcome
                 self.rounds_completed = command["rounds_completed"]
+                self.values.take_parameters(self._behind)  # if an error has ended a round
+                self._behind = set()
+                self._written = set(self._all_slots)
                 self._load_state(command)
                 self.values.part_from_model()
                 return False
@@ -323,29 +377,42 @@ class UserEngine:
                 with self.copying():
                     self._begin_turn(command)
                 return True
+            if command["what"] == "refresh":
+                with self.copying():
+                    self._refresh(command["slots"], to_write=command["to_write"])
+                if command["slots"] is None and self.optimizer is not None:
+                    self.optimizer.check()
+                self._answer(None)
             if command["what"] == "moments":
                 assert self.optimizer is not None
                 with self.copying():
                     moments = self.optimizer.state_tensors()
-                self._turns.answer(moments)
+                self._answer(moments)
             if command["what"] == "predict":
-                self._turns.answer(self._predictions())
+                self._answer(self._predictions())
             if command["what"] == "state":
                 with self.copying():
-                    self.values.give()
+                    self.values.give(self._all_slots - self._behind)
                     state = self.values.state_dict()
-                self._turns.answer(state)
+                self._answer(state)
+
+    def _answer(self, value: object) -> None:
+        """Answer the network thread, which may use another stream of the device."""
+        finish_queued(self.values.device)
+        self._turns.answer(value)
 
     def _next_command(self) -> dict[str, Any]:
         """Return the next command for the site's processes; called on the first one only."""
         asked = self._turns.next(self.site.sign_every_s)
         if asked is None:
             return {"what": "wait"}
+        command: dict[str, Any] = {"method_is_new": self._method_is_new}
+        self._method_is_new = False
         if isinstance(asked, Asked) and asked.what != "train":
-            return {"what": asked.what}
+            return {**command, "what": asked.what, "slots": asked.slots, "to_write": asked.to_write}
         replica = self.replica
         is_new = self._schedule is not None and replica.schedule is not self._own_schedule
-        command = {
+        command |= {
             "rounds_completed": self.count_rounds(),
             "steps_completed": replica.steps_completed,
             "schedule": replica.schedule if is_new else None,
@@ -355,15 +422,22 @@ class UserEngine:
             error = None if asked.error is None else described(asked.error)
             return {**command, "what": "over", "summary": asked.summary, "error": error}
         self._on_step = asked.on_step
-        return {**command, "what": "train", "num_steps": asked.num_steps}
+        return {
+            **command,
+            "what": "train",
+            "num_steps": asked.num_steps,
+            "in_parts": asked.in_parts,
+        }
 
     def _load_state(self, command: dict[str, Any]) -> None:
         """Copy the state that the network thread has left to model, optimizer and schedule."""
-        self.values.give()
+        self.values.give(self._written)
+        self._written = set()
         self.replica.steps_completed = command["steps_completed"]
         if self._moments is not None and command["moments"] is not None:
             assert self.optimizer is not None
-            given = self._moments.taken()
+            # The optimizer moves moments to their parameters' device; step counts stay on the host.
+            given = {name: to_host(value) for name, value in self._moments.taken().items()}
             self.optimizer.load_state_tensors(given, copy=False, forms=command["moments"])
         if self._schedule is not None and command["schedule"] is not None:
             self._schedule.load(command["schedule"])
@@ -371,8 +445,9 @@ class UserEngine:
 
     def _begin_turn(self, command: dict[str, Any]) -> None:
         self._load_state(command)
-        if not self._overwrites.is_over:
-            self._overwrites.agreed(self.values.sample())
+        self._in_parts = command["in_parts"]
+        if self._overwrites.awaits_average:
+            self._overwrites.agreed(self._sample())
         if not self._has_stepped and self.site.size > 1:
             self._first = self.values.sample_of_copies()
         self._left = self._num_steps = command["num_steps"]
@@ -392,17 +467,46 @@ class UserEngine:
         if self._first is not None:
             self._check_together(self._first)
             self._first = None
-        if not self._overwrites.is_over:
-            self._overwrites.before(self.values.sample())
+        self._behind = set(self._all_slots)
         with self.copying():
-            self.values.take()
-        if self.optimizer is not None:
+            self.values.take_buffers()
+            if not self._in_parts:
+                self._refresh(None, to_write=True)
+        if not self._in_parts and self.optimizer is not None:
             self.optimizer.check()
-        if self._schedule is not None:
-            self.replica.schedule = self._own_schedule = self._schedule.state()
         mean = loss / self._num_steps / self.site.size
         report = (mean, int(num_samples), num_overwritten > 0)
-        self._turns.answer(Stopped() if self._is_stopped else report)
+        self._answer(Stopped() if self._is_stopped else report)
+
+    def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:
+        """Copy parameters to the flat vector; with None all of them, and the schedule's state."""
+        wanted = set(self._all_slots if slots is None else slots)
+        if to_write:
+            self._watch(wanted)
+            self._written |= wanted
+        elif slots is None:
+            # Rounded again, as in a worker that continues from this state.
+            self._written |= self.values.rounded()
+        self.values.take_parameters(wanted & self._behind)
+        self._behind -= wanted
+        if slots is None and self._schedule is not None:
+            self.replica.schedule = self._own_schedule = self._schedule.state()
+
+    def _watch(self, slots: set[int]) -> None:
+        """Begin a check for overwritten weights with these slots, unless one of others is open."""
+        check = self._overwrites
+        is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
+        if check.is_over or (check.awaits_steps and is_of_others):
+            return
+        # A few values may return to their old ones by chance.
+        is_enough = (
+            sum(self.layout.slots[index].numel for index in slots) >= SAMPLED * self.site.size
+        )
+        self._watched = slots if is_enough else None
+        check.before(self._sample())
+
+    def _sample(self) -> Tensor:
+        return self.values.sample(self._watched)
 
     def _check_together(self, first: Tensor) -> None:
         """Raise `ConfigError` on all processes of a site if each has trained separately.
@@ -423,7 +527,7 @@ class UserEngine:
     def _predictions(self) -> Tensor:
         assert self._predict is not None
         with self.copying():
-            self.values.give()
+            self.values.give(self._all_slots - self._behind)
         model = self.values.model
         modes = [(module, module.training) for module in model.modules()]
         model.eval()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -58,11 +58,16 @@ class Asked:
     Args:
         num_steps: steps to train.
         on_step: called after each of them; raises `Stopped` to end the training early.
+        in_parts: see `Context.train`.
+        slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
     """
 
-    what: Literal["train", "moments", "predict", "state"]
+    what: Literal["train", "refresh", "moments", "predict", "state"]
     num_steps: int = 0
     on_step: Callable[[], None] = lambda: None
+    in_parts: bool = False
+    slots: Sequence[int] | None = None
+    to_write: bool = False
     _answer: Future[Any] = field(default_factory=Future)
 
 

@@ -18,7 +18,7 @@ class OverwriteCheck:
     The average was overwritten if that step ends near the weights before it and far from those
     after it, compared with the length of the second step. If the average has changed the weights by
     less than that, the next round is checked instead. So rounds need two steps. The check ends with
-    the first average that was not overwritten.
+    the first average that was not overwritten. It may be of one fragment.
 
     All tensors are the same sample of the weights, [n].
     """
@@ -38,6 +38,11 @@ class OverwriteCheck:
     def awaits_steps(self) -> bool:
         """Return whether `stepped` has to be called after the next step."""
         return self._agreed is not None
+
+    @property
+    def awaits_average(self) -> bool:
+        """Return whether `agreed` has to be called before the next step."""
+        return self._before is not None and self._agreed is None
 
     def before(self, weights: Tensor) -> None:
         """Record the weights after the last step of a round."""

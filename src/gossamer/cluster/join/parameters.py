@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
@@ -11,12 +11,15 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.join.site import ALONE, Site, is_same_memory, local_part, named_parameters
+from gossamer.cluster.join.state_device import StateOn, choose_state_device
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, plain_name
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
+Slots = Collection[int] | None
+"""Some parameters, by their indices in `ParameterLayout.slots`; None: all."""
 
 SAMPLED = 256  # values of each parameter that the check for overwritten weights compares
 
@@ -37,32 +40,43 @@ class UserParameters:
     or cast the model later, or replace its parameters: they are looked up each time.
 
     Each process of a site has one, and calls the same methods in the same order.
+
+    Attributes:
+        device, device_note: where the flat vectors are, and why; see `choose_state_device`.
     """
 
-    def __init__(self, model: nn.Module, master_weights: MasterWeights | None, site: Site) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        master_weights: MasterWeights | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> None:
         self.model = unwrapped(model, site)
         self._master_weights = master_weights
         self._site = site
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
         self._share = site.share(self.layout.numel)
-        self.flat = torch.empty(
-            self._share.stop - self._share.start, dtype=self.layout.dtype, device="cpu"
+        numel, dtype = self._share.stop - self._share.start, self.layout.dtype
+        trained = [own for own in self.model.parameters() if own.requires_grad]
+        self.device, self.device_note = choose_state_device(
+            state_on, trained, numel * dtype.itemsize, site
         )
-        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device="cpu")
-        self.integers = torch.empty(self._buffers.num_integers, dtype=torch.int64, device="cpu")
+        self.flat = torch.empty(numel, dtype=dtype, device=self.device)
+        self.floats = self.flat.new_empty(self._buffers.num_floats, dtype=self._buffers.dtype)
+        self.integers = self.flat.new_empty(self._buffers.num_integers, dtype=torch.int64)
         self.read()
         for own, _, flat in self._parameters():
             is_whole = flat.numel() == own.numel() and not hasattr(own, "to_local")
-            if is_whole and own.device.type == "cpu" and own.dtype is flat.dtype:
+            if is_whole and own.is_cpu and flat.is_cpu and own.dtype is flat.dtype:
                 own.data = _with_own_storage(flat).view(own.shape)
 
     def read(self) -> None:
         """Copy the model's values to the flat vectors, as before the first step."""
         for own, part, flat in self._parameters():
             flat.copy_(self._site.read(own, part))
-        self._buffers = self._buffers.moved_with(self.model)
-        self._buffers.store(self.model, self.floats, self.integers)
+        self.take_buffers()
 
     def _locate(self, own: Tensor, slot: Slot) -> TensorRange:
         first = self._share.start
@@ -70,44 +84,60 @@ class UserParameters:
         part = slice(start - slot.offset, stop - slot.offset) if start < stop else slice(0, 0)
         return TensorRange(own, part, self.flat[start - first : stop - first])
 
-    def _parameters(self) -> Iterator[TensorRange]:
-        """Yield each parameter as the model has it now.
+    def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
+        """Yield each of these parameters as the model has it now.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
         """
+        if slots is not None and not slots:
+            return
         named = named_parameters(self.model)
-        for slot in self.layout.slots:
+        for index, slot in enumerate(self.layout.slots):
             own = named.get(slot.name)
             for name in (slot.name, *slot.aliases):
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
-            yield self._locate(own, slot)
+            if slots is None or index in slots:
+                yield self._locate(own, slot)
         for name, parameter in named.items():
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
 
-    def _masters(self) -> Iterator[TensorRange]:
-        """Yield each of the optimizer's own copies of parameters.
+    def _masters(self, slots: Slots = None) -> Iterator[TensorRange]:
+        """Yield each of the optimizer's own copies of these parameters.
 
         Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.
         """
-        if self._master_weights is None:
+        if self._master_weights is None or (slots is not None and not slots):
             return
-        slots = {slot.name: slot for slot in self.layout.slots}
+        known = {slot.name: (index, slot) for index, slot in enumerate(self.layout.slots)}
         for given, copy in self._master_weights().items():
             name = plain_name(given)
-            is_known = name in slots and slots[name].numel == copy.numel()
+            is_known = name in known and known[name][1].numel == copy.numel()
             if not is_known or not copy.is_floating_point():
                 raise ConfigError(
                     f"master_weights: {given!r}, {copy.numel()} values of {copy.dtype}, is no "
                     f"floating-point copy of a trained parameter; the names are those of "
                     f"`model.named_parameters()`"
                 )
-            yield self._locate(copy, slots[name])
+            index, slot = known[name]
+            if slots is None or index in slots:
+                yield self._locate(copy, slot)
 
-    def sample(self) -> Tensor:
-        """Return some values of this process's part of each parameter."""
-        return self._sample_of([own for own, _, _ in self._parameters()])
+    def is_shared(self) -> bool:
+        """Return whether all of the model's parameters are views of the flat vector."""
+        return self._site.size == 1 and all(
+            is_same_memory(own, flat.view(own.shape)) for own, _, flat in self._parameters()
+        )
+
+    def rounded(self) -> set[int]:
+        """Return the slots whose parameters have fewer bits in the model than in the vector."""
+        sizes = [own.dtype.itemsize for own, _, _ in self._parameters()]
+        return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
+
+    def sample(self, slots: Slots = None) -> Tensor:
+        """Return some values of this process's part of each of these parameters."""
+        return self._sample_of([own for own, _, _ in self._parameters(slots)])
 
     def sample_of_copies(self) -> Tensor:
         """Return some values of the parameters that are not sharded over the site."""
@@ -116,7 +146,7 @@ class UserParameters:
 
     def _sample_of(self, parameters: Sequence[Tensor]) -> Tensor:
         flat = [local_part(own).reshape(-1) for own in parameters]
-        few = [v[:: 1 + v.numel() // SAMPLED].cpu().to(self.flat.dtype) for v in flat]
+        few = [v[:: 1 + v.numel() // SAMPLED].to(self.device, self.flat.dtype) for v in flat]
         return torch.cat([self.flat.new_empty(0), *few])
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -149,9 +179,9 @@ class UserParameters:
                 about[f"frozen parameter {name!r}"] = f"of checksum {checksum(values):016x}"
         return about
 
-    def give(self) -> None:
-        """Write the flat vectors to the model, rounded if its weights have fewer bits."""
-        for own, part, flat in (*self._parameters(), *self._masters()):
+    def give(self, slots: Slots = None) -> None:
+        """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
+        for own, part, flat in (*self._parameters(slots), *self._masters(slots)):
             self._site.write(own, part, flat)
         self._buffers = self._buffers.moved_with(self.model)
         for vector in (self.floats, self.integers):
@@ -163,26 +193,34 @@ class UserParameters:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
         first = self.flat.data_ptr()
         owns = [local_part(own) for own, _, _ in self._parameters()]
-        on_cpu = [own for own in owns if own.device == self.flat.device]  # others share no memory
+        on_cpu = [own for own in owns if own.is_cpu and self.flat.is_cpu]  # others share no memory
         if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
             self.flat = self.flat.clone()
 
     def take(self) -> None:
-        """Copy what training has changed since `give` to the flat vectors.
+        """Copy what training has changed since `give` to the flat vectors."""
+        self.take_parameters()
+        self.take_buffers()
+
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Copy what training has changed in these parameters to the flat vector.
 
         For weights with fewer bits than the flat vector, their change is added to it: it keeps the
         digits that they cannot hold, so that small outer updates add up.
         """
-        for own, part, flat in self._parameters():
+        for own, part, flat in self._parameters(slots):
             now = self._site.read(own, part)
             if is_same_memory(now, flat):
                 continue
             if now.dtype.itemsize < flat.dtype.itemsize:
-                flat.add_(now.to(flat.device, flat.dtype).sub_(flat.to(now.dtype)))
+                flat.add_(now.to(flat.device).to(flat.dtype).sub_(flat.to(now.dtype)))
             else:
                 flat.copy_(now)
-        for copy, part, flat in self._masters():
+        for copy, part, flat in self._masters(slots):
             flat.copy_(self._site.read(copy, part))
+
+    def take_buffers(self) -> None:
+        """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
 

@@ -421,7 +421,11 @@ class Process(Participant):
             self._tape = Tape(self.root / TAPE, process, self._warn)
         ctx.recorder = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
-        ways = {"beside": ctx.computes_in_thread, "estimates_tokens": ctx.estimates_tokens}
+        ways = {
+            "beside": ctx.computes_in_thread,
+            "estimates_tokens": ctx.estimates_tokens,
+            "answers_between_steps": ctx.answers_between_steps,
+        }
         return self._tape.part({**entry, **about, **ways})
 
     async def _leave(self, error: OutOfSync) -> None:
@@ -564,7 +568,7 @@ class Process(Participant):
             progress=self.progress,
             step_time_s=job.step_time_s,
         )
-        return WorkerContext(
+        ctx = WorkerContext(
             worker=self.peer_id,
             spec=spec_of(job),
             replica=self._replica,
@@ -584,3 +588,5 @@ class Process(Participant):
             in_thread=self._compute_in_thread if self._is_large else None,
             endpoint_copies=True,
         )
+        ctx.answers_between_steps = self._trainer.has_costly_copies
+        return ctx

@@ -18,12 +18,13 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossamer.cluster.job import GradientEngine, StepEngine
+from gossamer.cluster.job import GradientEngine, PartsEngine, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Busy
@@ -191,7 +192,7 @@ class ProcessProgress(Progress):
 
 
 class ThreadTrainer:
-    """Implements `gossamer.runtime.interfaces.Trainer` for one process.
+    """Implements `Trainer` and `PartsTrainer` of `gossamer.runtime.interfaces` for one process.
 
     Args:
         thread: where the numerics run.
@@ -216,6 +217,16 @@ class ThreadTrainer:
         self.stopping = False  # after the step that is under way
         self.idle = threading.Event()  # cleared while the thread works for it
         self.idle.set()
+        self._parts = engine if isinstance(engine, PartsEngine) else None
+        self._is_in_parts = False  # the last training was
+        if self._parts is not None:
+            self._parts.begin_method()
+
+    @property
+    def has_costly_copies(self) -> bool:
+        """Return whether a copy of all parameters after each step would slow training down."""
+        is_copied = self._parts is not None and self._parts.copies_parameters
+        return is_copied or self._replica.parameters.nbytes >= LARGE_MODEL_BYTES
 
     def scratch(self) -> Tensor:
         return self._engine.scratch()
@@ -287,9 +298,26 @@ class ThreadTrainer:
         report = await self._timed(
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
+        self._is_in_parts = False
         if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # vectors of it are needed now
             await self._in_thread(return_unused_memory)
         return report
+
+    async def train_in_parts(self, num_steps: int) -> TrainReport:
+        pacer, parts = self._pacer(), self._parts
+        self._is_in_parts = True
+        if parts is not None:
+            return await self._timed(lambda: parts.train_in_parts(num_steps, pacer))
+        return await self._timed(
+            lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
+        )
+
+    async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
+        if not self._is_in_parts or self._parts is None:
+            return
+        await self._in_thread(partial(self._parts.refresh, slices, to_write=to_write))
+        if slices is None and self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
+            await self._in_thread(return_unused_memory)
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
         engine, pacer = self._own_steps, self._pacer()
