@@ -64,7 +64,7 @@ LAYERS = {
         {"errors"},
         {"migrations"},
         {"utils"},
-        {"settings", "tracking"},
+        {"settings", "tracking", "sharding"},
         {"training"},
         {"tasks", "codec", "mixing", "outer"},
         {"measure"},

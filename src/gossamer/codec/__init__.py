@@ -12,11 +12,12 @@
 Blocks of another size are written "int4:256".
 
 `base` has the interface, `floats`, `blocks` and `sparse` the codecs, `registry` and `payloads` find
-them by name, and `logarithm` encodes a joiner's moments. May import `training` and `errors`.
+them by name, `sharded` applies them to a site's vectors, and `logarithm` encodes a joiner's
+moments. May import `training`, `sharding` and `errors`.
 """
 
 from gossamer.codec.base import Codec
-from gossamer.codec.payloads import PLAIN, check_codec, decoded, encoded, is_sparse
+from gossamer.codec.payloads import PLAIN, check_codec, decode_into, decoded, encoded, is_sparse
 from gossamer.codec.registry import CODECS, codec_of
 
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "Codec",
     "check_codec",
     "codec_of",
+    "decode_into",
     "decoded",
     "encoded",
     "is_sparse",

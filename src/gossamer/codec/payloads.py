@@ -5,7 +5,9 @@ from __future__ import annotations
 from torch import Tensor
 
 from gossamer.codec.registry import codec_of
+from gossamer.codec.sharded import decode_sharded, encode_sharded
 from gossamer.codec.sparse import TopKCodec
+from gossamer.sharding import ShardedTensor, gathered
 
 PLAIN = "none"
 """The name for no codec: payloads are the vectors themselves, in their own dtype."""
@@ -24,7 +26,19 @@ def is_sparse(name: str) -> bool:
 
 def encoded(values: Tensor, name: str) -> Tensor:
     """Return the payload of `values`; `values` themselves where there is no codec."""
-    return values if name == PLAIN else codec_of(name).encode(values)
+    if name == PLAIN:
+        return values
+    if isinstance(values, ShardedTensor):
+        return encode_sharded(values, name)
+    return codec_of(name).encode(values)
+
+
+def decode_into(payload: Tensor, name: str, out: Tensor) -> None:
+    """Write the values of a codec's payload to `out`; either may be sharded."""
+    if isinstance(out, ShardedTensor):
+        decode_sharded(payload, name, out)
+    else:
+        codec_of(name).decode(gathered(payload), out)
 
 
 def decoded(payload: Tensor, name: str, *, numel: int, like: Tensor) -> Tensor:
@@ -32,5 +46,5 @@ def decoded(payload: Tensor, name: str, *, numel: int, like: Tensor) -> Tensor:
     if name == PLAIN:
         return payload
     values = like.new_empty(numel)
-    codec_of(name).decode(payload, values)
+    decode_into(payload, name, values)
     return values

@@ -35,10 +35,11 @@ class TopKCodec:
 
     def num_bytes(self, numel: int) -> int:
         """Return a payload's size: an index and four bytes for each value that is kept."""
-        return self.num_kept(numel) * (self._index_dtype(numel).itemsize + 4)
+        return self.num_kept(numel) * (self.index_dtype(numel).itemsize + 4)
 
     @staticmethod
-    def _index_dtype(numel: int) -> torch.dtype:
+    def index_dtype(numel: int) -> torch.dtype:
+        """Return the type of the indices in the payload of `numel` values."""
         return torch.int32 if numel <= _INT32_MAX else torch.int64
 
     def encode(self, values: Tensor) -> Tensor:
@@ -49,7 +50,7 @@ class TopKCodec:
             return values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
         indices = self._indices(values.abs())
         kept = values[indices].to(torch.float32)
-        return torch.cat([as_bytes(indices.to(self._index_dtype(numel))), as_bytes(kept)])
+        return torch.cat([as_bytes(indices.to(self.index_dtype(numel))), as_bytes(kept)])
 
     def _indices(self, magnitudes: Tensor) -> Tensor:
         """Return the indices that are kept, ascending.
@@ -73,14 +74,18 @@ class TopKCodec:
         check_payload(payload, out.numel(), self)
         if out.is_meta or out.numel() == 0:
             return
-        dtype = self._index_dtype(out.numel())
-        split = self.num_kept(out.numel()) * dtype.itemsize
-        indices = from_bytes(payload[:split], dtype).long()
-        inside = int(indices[0]) >= 0 and int(indices[-1]) < out.numel()
-        if not inside or not bool((indices.diff() > 0).all()):
-            raise EncodingError(f"{self.name}: indices in the payload are not ascending")
+        split = self.num_kept(out.numel()) * self.index_dtype(out.numel()).itemsize
+        indices = self.checked_indices(payload[:split], out.numel())
         out.zero_()
         out[indices] = from_bytes(payload[split:], torch.float32).to(out.dtype)
+
+    def checked_indices(self, section: Tensor, numel: int) -> Tensor:
+        """Return the indices at the beginning of a payload of `numel` values; see `decode`."""
+        indices = from_bytes(section, self.index_dtype(numel)).long()
+        inside = int(indices[0]) >= 0 and int(indices[-1]) < numel
+        if not inside or not bool((indices.diff() > 0).all()):
+            raise EncodingError(f"{self.name}: indices in the payload are not ascending")
+        return indices
 
     def error_bound(self, values: Tensor) -> Tensor:
         """Return the error: 0 for a value that is kept (in fp32), else the value itself."""

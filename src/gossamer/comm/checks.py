@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import PayloadCorrupt
+from gossamer.sharding import Shard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
 from gossamer.utils.tensors import is_finite
 
@@ -32,11 +33,26 @@ def checksum(values: Tensor) -> int:
     if values.is_meta or values.numel() == 0:
         return 0
     if values.numel() <= _FEW and values.dtype in _PLAIN_TYPES:
-        return zlib.crc32(to_host(values).contiguous().numpy(force=True).data)
+        return zlib.crc32(to_host(gathered(values)).contiguous().numpy(force=True).data)
+    if isinstance(values, ShardedTensor):
+        return int(sum(values.group.call(_sum_of_runs, values)) % 2**64)
+    return _sum_of_words(values)
+
+
+def _sum_of_words(values: Tensor, offset: int = 0) -> int:
+    """Return what `values` add to the checksum of a vector in which they begin at this byte."""
     raw = to_host(values.detach()).contiguous().reshape(-1).view(torch.uint8).numpy()
+    head, raw = raw[: -offset % 8], raw[-offset % 8 :]
     whole = raw.size - raw.size % 8
     words = int(np.add.reduce(raw[:whole].view(np.uint64), dtype=np.uint64))
+    words += int.from_bytes(head.tobytes(), "little") << 8 * (offset % 8)
     return (words + int.from_bytes(raw[whole:].tobytes(), "little")) % 2**64
+
+
+@on_ranks
+def _sum_of_runs(group: ShardGroup, values: Shard) -> int:
+    runs, size = values.placement.runs(group.rank), values.local.element_size()
+    return sum(_sum_of_words(values.local[own], whole.start * size) for whole, own in runs)
 
 
 def check_alike(payload: Tensor, like: Tensor) -> None:

@@ -21,12 +21,13 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of
+from gossamer.codec import PLAIN, codec_of, decode_into, encoded
 from gossamer.codec.base import as_bytes, from_bytes
 from gossamer.comm.checks import checked
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
+from gossamer.sharding import gathered
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
 _UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged
@@ -324,12 +325,12 @@ def _num_bytes(piece: _Piece, like: Tensor) -> int:
 
 def _encoded(values: Tensor, codec: str) -> Tensor:
     if codec != PLAIN:
-        return codec_of(codec).encode(values)
-    return as_bytes(values.contiguous()).clone()
+        return encoded(values, codec)
+    return as_bytes(gathered(values).contiguous()).clone()  # a few values: see `Coding.exact_tail`
 
 
 def _decode(payload: Tensor, out: Tensor, codec: str) -> None:
     if codec != PLAIN:
-        codec_of(codec).decode(payload, out)
+        decode_into(payload, codec, out)
     else:
-        out.copy_(from_bytes(payload, out.dtype))
+        out.copy_(from_bytes(gathered(payload), out.dtype))

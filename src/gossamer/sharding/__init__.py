@@ -1,0 +1,27 @@
+"""Tensors whose values lie on the ranks of a site, and which its first process computes with.
+
+A site's first process runs the method, unchanged. Its vectors are `ShardedTensor`s: handles without
+values. Each operation on a handle is sent to all ranks, and each does it on its own ranges. So a
+site has one lease, one vote and one view, and no process holds the whole model.
+
+`placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
+has the handle with its operations. May import `errors` and `utils`.
+"""
+
+from gossamer.sharding.group import Shard, ShardGroup, ShardJob, on_ranks
+from gossamer.sharding.placement import Placement
+from gossamer.sharding.tensor import ShardedTensor, adopted, call, gathered, new_sharded, placed
+
+__all__ = [
+    "Placement",
+    "Shard",
+    "ShardGroup",
+    "ShardJob",
+    "ShardedTensor",
+    "adopted",
+    "call",
+    "gathered",
+    "new_sharded",
+    "on_ranks",
+    "placed",
+]

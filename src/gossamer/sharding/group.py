@@ -1,0 +1,379 @@
+"""The ranks of a site as one machine: the first calls a function, and all of them run it.
+
+A call is a line of JSON to each rank, and a line back. Calls are serial, so operations take effect
+in the order in which the first process has made them. Only `ShardGroup.move` communicates within a
+call, and it allocates nothing on the host: a function that fails on one rank leaves none waiting.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import itertools
+import json
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+
+import torch
+from torch import Tensor
+
+import gossamer.errors
+from gossamer.errors import GossamerError, RunFailed
+from gossamer.sharding.placement import Placement
+from gossamer.utils.heartbeat import beat
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
+_FRAME_BYTES = 1024  # most lines fit; the rest of a longer one follows
+_LINE, _VALUES = 0, 1  # gloo's tags
+_POLL_S, _POLL_MAX_S = 0.001, 0.05
+_FUNCTIONS: dict[str, Callable[..., Any]] = {}
+
+
+def on_ranks(function: F) -> F:
+    """Allow a function to be called on all ranks. Its first argument is the rank's `ShardGroup`."""
+    _FUNCTIONS[_name_of(function)] = function
+    return function
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    return f"{function.__module__}:{function.__qualname__}"
+
+
+def _function(name: str) -> Callable[..., Any]:
+    if name not in _FUNCTIONS and name.startswith("gossamer."):
+        importlib.import_module(name.partition(":")[0])  # only the first process has needed it
+    return _FUNCTIONS[name]
+
+
+class Shard(NamedTuple):
+    """One rank's part of a sharded tensor: the placement of all elements, and its own, flat."""
+
+    placement: Placement
+    local: Tensor
+
+
+class Stored(NamedTuple):
+    """A result that the ranks keep under `key`, until it is released; `shard` is the first's."""
+
+    key: int
+    shard: Shard
+
+
+@runtime_checkable
+class Handle(Protocol):
+    """An argument that stands for stored values."""
+
+    @property
+    def reference(self) -> tuple[int, int, int]:
+        """Return the key of the values, and the first and the end of their elements."""
+
+
+class ShardGroup:
+    """One rank's end of a site's calls. All ranks create theirs at the same time.
+
+    Args:
+        backend: a gloo group of the site's ranks, which nothing else uses.
+
+    Attributes:
+        device: where this rank's new tensors are made.
+        kept: for functions that keep something on a rank between calls; `close` is called on
+            values that have it when the group ends.
+    """
+
+    def __init__(self, backend: Any) -> None:
+        self.rank: int = backend.rank()
+        self.size: int = backend.size()
+        self.device = torch.device("cpu")
+        self.kept: dict[str, Any] = {}
+        self._backend = backend
+        self._shards: dict[int, Shard] = {}
+        self._keys = itertools.count(1)  # of results; those of `store` are negative
+        self._own_keys = itertools.count(-1, -1)
+        self._released = deque[int]()  # the garbage collector adds to it, in any thread
+        self._jobs: dict[int, Future[Any]] = {}
+        self._lock = threading.Lock()
+        self._closing = threading.Event()
+        self._failure: RunFailed | None = None
+        serve = self._serve if self.rank else self._tick
+        self._thread = threading.Thread(target=serve, name="gossamer-shards", daemon=True)
+        self._thread.start()
+
+    # ------------------------------------------------------------------------------- on every rank
+
+    def store(self, shard: Shard) -> Stored:
+        """Keep a shard. All ranks call this in the same order, and meet before it is used."""
+        key = next(self._own_keys)
+        self._shards[key] = shard
+        return Stored(key, shard)
+
+    def shard(self, reference: Sequence[int]) -> Shard:
+        """Return this rank's part of a `Handle.reference`; a view."""
+        key, start, stop = reference
+        placement, local = self._shards[key]
+        part = placement.within(start, stop)
+        first = placement.within(0, start).local_numel(self.rank) if start else 0
+        return Shard(part, local[first : first + part.local_numel(self.rank)])
+
+    def move(self, source: Shard, target: Shard) -> None:
+        """Copy values of one type to another placement; only within a call, on all ranks."""
+        read = written = 0
+        transfers, staged = [], []
+        with self._ranks_alive():
+            for length, sender, receiver in source.placement.moves(target.placement, self.rank):
+                values = source.local[read : read + length]
+                room = target.local[written : written + length]
+                read += length * (sender == self.rank)
+                written += length * (receiver == self.rank)
+                if sender == receiver:
+                    room.copy_(values)
+                elif sender == self.rank:
+                    raw = values.cpu().view(torch.uint8)
+                    transfers.append(self._backend.send([raw], receiver, _VALUES))
+                else:
+                    host = room if room.is_cpu else torch.empty_like(room, device="cpu")
+                    staged += [] if host is room else [(room, host)]
+                    transfers.append(self._backend.recv([host.view(torch.uint8)], sender, _VALUES))
+            for transfer in transfers:
+                transfer.wait()
+        for room, host in staged:
+            room.copy_(host)
+
+    def close(self) -> None:
+        """Leave the group, and drop all values; later calls raise `RunFailed`."""
+        self._closing.set()
+        self._thread.join(timeout=20 * TICK_S)
+        for value in self.kept.values():
+            getattr(value, "close", lambda: None)()
+        self.kept.clear()
+        self._shards.clear()
+
+    # ---------------------------------------------------------------------------- on the first rank
+
+    def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Run an `on_ranks` function on all ranks, and wait for them.
+
+        Args:
+            args: JSON, dtypes, `Placement`s, tensors of a few values, and handles, for each of
+                which the function gets a `Shard`.
+
+        Returns:
+            `Stored` if the function returns a `Shard`; `gossamer.sharding.call` makes a handle of
+            it. Otherwise the list of the ranks' results, which are JSON or small tensors.
+
+        Raises the error of the first rank that has one, and `RunFailed` if a rank has ended.
+        """
+        arguments = json.dumps(args, default=_encoded)
+        with self._lock:
+            key = next(self._keys)
+            released = [self._released.popleft() for _ in range(len(self._released))]
+            line = f'["{_name_of(function)}",{key},{released},{arguments}]'
+            for rank in range(1, self.size):
+                self._send(line, rank)
+            error: Exception | None = None
+            try:
+                result = self._run(line)
+            except Exception as own:  # noqa: BLE001  # raised below, when all have answered
+                result, error = None, own
+            replies = [self._decoded(self._receive(rank)) for rank in range(1, self.size)]
+            if any(reply.get("left") for reply in replies):
+                self._failure = _ended("it has left the run")
+        error = error or next((_raisable(*r["error"]) for r in replies if "error" in r), None)
+        if error is not None:
+            self.release(key)
+            raise error
+        if isinstance(result, Shard):
+            return Stored(key, result)
+        return [result, *(reply["result"] for reply in replies)]
+
+    def start(self, function: Callable[..., Any], *args: Any) -> ShardJob:
+        """Begin an `on_ranks` function in a new thread of each rank; for arguments see `call`.
+
+        It is for long work of each rank alone, and must not `move` or return a `Shard`.
+        """
+        number = next(self._keys)
+        self.call(_begin_job, number, _name_of(function), args)
+        return ShardJob(self, number)
+
+    def release(self, key: int) -> None:
+        """Let the ranks drop stored values, before the next call."""
+        self._released.append(key)
+
+    def _tick(self) -> None:
+        with suppress(RunFailed):  # whoever calls next is told
+            while not self._closing.wait(TICK_S):
+                self.call(_nothing)
+        with self._lock:
+            for rank in range(1, self.size):
+                with suppress(RuntimeError):  # that one has ended, and the others still wait
+                    self._backend.send([_frame(b"")], rank, _LINE).wait()
+            self._failure = self._failure or _ended("its first process has left the run")
+            self._backend = None
+
+    # --------------------------------------------------------------------------- on the other ranks
+
+    def _serve(self) -> None:
+        with suppress(RunFailed):  # the user's thread notices that in its own group
+            while line := self._receive(0):
+                reply: dict[str, Any] = {"left": True} if self._closing.is_set() else {}
+                try:
+                    result = self._run(line)
+                    reply["result"] = None if isinstance(result, Shard) else result
+                    del result
+                    text = json.dumps(reply, default=_encoded)
+                except Exception as error:  # noqa: BLE001  # raised in the first process
+                    failure = [type(error).__mro__, f"{error} (on rank {self.rank} of the site)"]
+                    text = json.dumps({"error": failure}, default=lambda kind: kind.__name__)
+                self._send(text, 0)
+        self._backend = None
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    def _run(self, line: str) -> Any:
+        name, key, released, args = self._decoded(line)
+        for each in released:
+            self._shards.pop(each, None)
+        with torch.no_grad():
+            result = _function(name)(self, *args)
+        if isinstance(result, Shard):
+            self._shards[key] = result
+        return result
+
+    def _decoded(self, line: str) -> Any:
+        def decode(fields: dict[str, Any]) -> Any:
+            if "$shard" in fields:
+                return self.shard(fields["$shard"])
+            if "$placement" in fields:
+                return Placement.of(*fields["$placement"])
+            if "$dtype" not in fields:
+                return fields
+            dtype = getattr(torch, fields["$dtype"])
+            if "values" not in fields:
+                return dtype
+            return torch.tensor(fields["values"], dtype=dtype, device="cpu")
+
+        return json.loads(line, object_hook=decode)
+
+    def _send(self, line: str, rank: int) -> None:
+        data = line.encode()
+        with self._ranks_alive():
+            self._backend.send([_frame(data)], rank, _LINE).wait()
+            if rest := bytearray(data[_FRAME_BYTES:]):
+                self._backend.send([torch.frombuffer(rest, dtype=torch.uint8)], rank, _LINE).wait()
+
+    def _receive(self, rank: int) -> str:
+        def read(num_bytes: int) -> bytearray:
+            data = bytearray(num_bytes)
+            self._backend.recv([torch.frombuffer(data, dtype=torch.uint8)], rank, _LINE).wait()
+            return data
+
+        with self._ranks_alive():
+            frame = read(8 + _FRAME_BYTES)
+            length = int.from_bytes(frame[:8], "little")
+            rest = read(length - _FRAME_BYTES) if length > _FRAME_BYTES else b""
+        return (frame[8 : 8 + length] + rest).decode()
+
+    @contextmanager
+    def _ranks_alive(self) -> Iterator[None]:
+        """Raise `RunFailed`, now and in all later calls, if another rank has ended."""
+        if self._failure is not None:
+            raise RunFailed(str(self._failure))
+        try:
+            yield
+        except RuntimeError as error:
+            self._failure = _ended(str(error))
+            raise self._failure from error
+
+
+class ShardJob:
+    """Work that `ShardGroup.start` has begun on all ranks."""
+
+    def __init__(self, group: ShardGroup, number: int) -> None:
+        self._group = group
+        self._number = number
+
+    def poll(self) -> list[Any] | None:
+        """Return the ranks' results, once; None until all have ended. Raises as `call` does."""
+        if not all(self._group.call(_job_is_done, self._number)):
+            return None
+        results: list[Any] = self._group.call(_job_result, self._number)
+        return results
+
+    def result(self) -> list[Any]:
+        """Wait until all ranks have ended, and return their results. Raises as `call` does."""
+        pause_s = _POLL_S
+        while (results := self.poll()) is None:
+            beat()
+            self._group._closing.wait(pause_s)
+            pause_s = min(2 * pause_s, _POLL_MAX_S)
+        return results
+
+
+@on_ranks
+def _nothing(group: ShardGroup) -> None:
+    return
+
+
+@on_ranks
+def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> None:
+    function, done = _function(name), Future[Any]()
+    group._jobs[number] = done
+
+    def run() -> None:
+        try:
+            done.set_result(function(group, *args))
+        except Exception as error:  # noqa: BLE001  # raised by `ShardJob.poll`
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="gossamer-shard-job", daemon=True).start()
+
+
+@on_ranks
+def _job_is_done(group: ShardGroup, number: int) -> bool:
+    return group._jobs[number].done()
+
+
+@on_ranks
+def _job_result(group: ShardGroup, number: int) -> Any:
+    return group._jobs.pop(number).result()
+
+
+def _frame(data: bytes) -> Tensor:
+    """Return the length of a line and its beginning, in a tensor of fixed size."""
+    frame = len(data).to_bytes(8, "little") + data[:_FRAME_BYTES].ljust(_FRAME_BYTES)
+    return torch.frombuffer(bytearray(frame), dtype=torch.uint8)
+
+
+def _encoded(value: object) -> dict[str, Any]:
+    """Return the JSON of an argument or result that is none itself."""
+    if isinstance(value, Handle):
+        return {"$shard": value.reference}
+    if isinstance(value, Placement):
+        return {"$placement": [value.lengths.tolist(), value.ranks.tolist()]}
+    if isinstance(value, torch.dtype):
+        return {"$dtype": str(value).removeprefix("torch.")}
+    if isinstance(value, Tensor):
+        return {**_encoded(value.dtype), "values": value.tolist()}
+    raise TypeError(f"{type(value).__name__} cannot be sent to the ranks of a site")
+
+
+def _raisable(kinds: Sequence[str], text: str) -> Exception:
+    """Return another rank's error, as the nearest type of Gossamer or Python."""
+    for name in kinds:
+        kind = getattr(gossamer.errors, name, None) or getattr(builtins, name, None)
+        if isinstance(kind, type) and issubclass(kind, Exception):
+            # Some of Gossamer's types make their text of other things.
+            return kind.__new__(kind, text) if issubclass(kind, GossamerError) else kind(text)
+    return RunFailed(text)
+
+
+def _ended(cause: str) -> RunFailed:
+    return RunFailed(
+        f"a process of this site has ended: {cause}. Start the whole site again, as "
+        f"`torchrun --max-restarts` does, and it rejoins"
+    )

@@ -1,0 +1,347 @@
+"""The handle of a sharded tensor, and PyTorch's operations on it.
+
+Views cost nothing. Pointwise operations, `cat` and reductions of all elements run on the ranks,
+after operands with another placement were moved. Plain tensors may be operands too. Any other
+operation gathers its operands in the first process, with a warning if they are large.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+from torch._ops import OpOverload
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from gossamer.errors import ConfigError
+from gossamer.sharding.group import Shard, ShardGroup, Stored, on_ranks
+from gossamer.sharding.placement import Placement
+
+FEW_VALUES = 2048  # a new tensor of fewer, such as flags or counters, is a plain one
+_MANY_VALUES = 1 << 22  # gathering more is worth a warning
+
+_POINTWISE = {"copy_", "zero_", "fill_", "_to_copy"} | {
+    f"{kind}_like" for kind in ("empty", "zeros", "ones", "full")
+}
+_NEW = {"new_empty": None, "new_zeros": 0, "new_ones": 1, "new_full": None}  # with their values
+# Reductions that give their result when they are applied to the ranks' results again.
+_REPEATABLE = {"sum", "any", "all", "max", "min", "amax", "amin", "linalg_vector_norm"}
+_OF_MEMORY = ("device", "layout", "pin_memory", "memory_format", "non_blocking")  # each rank's own
+_HOST = torch.device("cpu")
+_log = logging.getLogger(__name__)
+
+
+class _Values:
+    """Stored values, which the ranks drop with the last handle of them."""
+
+    def __init__(self, group: ShardGroup, stored: Stored) -> None:
+        self.group = group
+        self.key = stored.key
+        self.placement = stored.shard.placement
+        self.dtype = stored.shard.local.dtype
+        weakref.finalize(self, group.release, stored.key).atexit = False
+
+
+class ShardedTensor(Tensor):
+    """A contiguous tensor whose values lie on the ranks of a site; only the first one has it.
+
+    Its device is the CPU, wherever the ranks keep their values.
+    """
+
+    _values_of: _Values
+    _first: int  # its first element in `_values_of`
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    def __new__(cls, values: _Values, first: int, shape: Sequence[int]) -> Self:
+        handle = Tensor._make_wrapper_subclass(cls, shape, dtype=values.dtype, device=_HOST)
+        handle._values_of = values
+        handle._first = first
+        return handle
+
+    @property
+    def group(self) -> ShardGroup:
+        return self._values_of.group
+
+    @property
+    def placement(self) -> Placement:
+        return self._values_of.placement.within(self._first, self._first + self.numel())
+
+    @property
+    def reference(self) -> tuple[int, int, int]:
+        """See `ShardGroup.shard`."""
+        return self._values_of.key, self._first, self._first + self.numel()
+
+    def tolist(self) -> Any:
+        return gathered(self).tolist()
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        return f"ShardedTensor({list(self.shape)}, {self.dtype}, on {self.group.size} ranks)"
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls,
+        op: OpOverload,
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        named = dict(zip((a.name for a in op._schema.arguments), args, strict=False))
+        named |= kwargs or {}
+        name = op.overloadpacket.__name__
+        result: Any = NotImplemented
+        if op.is_view:
+            result = _view(op, named)
+        elif named.get("device") not in (None, _HOST):
+            pass
+        elif name in _POINTWISE or (torch.Tag.pointwise in op.tags and name != "equal"):
+            result = _pointwise(op, named)
+        elif name in _NEW:
+            result = _new(named, named.get("fill_value", _NEW[name]))
+        elif op is torch.ops.aten.cat.default:
+            result = _concatenated(named)
+        else:
+            result = _reduced(op, named)
+        return _in_first_process(op, named) if result is NotImplemented else result
+
+
+def call(group: ShardGroup, function: Callable[..., Shard | None], *args: Any) -> ShardedTensor:
+    """Return a flat handle of the shards that an `on_ranks` function returns on the ranks."""
+    stored: Stored = group.call(function, *args)
+    return ShardedTensor(_Values(group, stored), 0, (stored.shard.placement.numel,))
+
+
+def adopted(group: ShardGroup, shard: Shard) -> Tensor:
+    """Return a flat handle of the ranks' own tensors on the first rank, and its own on the others.
+
+    All ranks call it, as `ShardGroup.store` says.
+    """
+    stored = group.store(shard)
+    if group.rank:
+        return shard.local
+    return ShardedTensor(_Values(group, stored), 0, (shard.placement.numel,))
+
+
+def new_sharded(group: ShardGroup, placement: Placement, dtype: torch.dtype) -> ShardedTensor:
+    """Return a flat tensor without values yet, on each rank's `ShardGroup.device`."""
+    return call(group, _allocate, placement, dtype, None)
+
+
+def placed(group: ShardGroup, values: Tensor, placement: Placement) -> ShardedTensor:
+    """Return plain or sharded `values` with this placement: themselves, or a copy."""
+    if isinstance(values, ShardedTensor) and values.placement == placement:
+        return values
+    target = new_sharded(group, placement, values.dtype)
+    group.call(_move, _handle_of(group, values), target)
+    return _reshaped(target, values.shape)
+
+
+def gathered(values: Tensor) -> Tensor:
+    """Return a sharded tensor's values as a plain one in host memory; any other as it is."""
+    if not isinstance(values, ShardedTensor):
+        return values
+    whole = torch.empty(values.shape, dtype=values.dtype, device="cpu")
+    values.group.call(_move, values, _handle_of(values.group, whole))
+    return whole
+
+
+def _reshaped(values: ShardedTensor, shape: Sequence[int]) -> ShardedTensor:
+    return ShardedTensor(values._values_of, values._first, shape)
+
+
+def _handle_of(group: ShardGroup, values: Tensor) -> ShardedTensor:
+    """Return a handle of a tensor; a plain one is all on the first rank, and is not copied."""
+    if isinstance(values, ShardedTensor):
+        return values
+    flat = values.detach().contiguous().view(-1)
+    name = f"plain {id(flat)}"
+    group.kept[name] = flat
+    try:
+        return call(group, _take_kept, name, flat.numel(), flat.dtype)
+    finally:
+        del group.kept[name]
+
+
+# ---------------------------------------------------------------------------------- operations
+
+
+def _view(op: OpOverload, named: dict[str, Any]) -> Any:
+    """Return a view, whose shape and offset PyTorch works out on a tensor without storage."""
+    base, *others = named.values()
+    name = op.overloadpacket.__name__
+
+    def handle(view: Tensor) -> ShardedTensor:
+        if not view.is_contiguous() or view.dtype is not base.dtype:
+            raise ConfigError(
+                f"the method takes a view ({name}) with gaps or of another type, of a vector that "
+                f"is divided over this site's ranks; only slices and reshaping are possible there"
+            )
+        first = base._first + (view.storage_offset() if view.numel() else 0)
+        return ShardedTensor(base._values_of, first, view.shape)
+
+    views = op(torch.empty(base.shape, dtype=base.dtype, device="meta"), *others)
+    return tree_map_only(Tensor, handle, views)
+
+
+def _written(op: OpOverload, named: dict[str, Any]) -> list[Any]:
+    """Return the arguments that an operation writes to."""
+    arguments = op._schema.arguments
+    names = [a.name for a in arguments if a.alias_info is not None and a.alias_info.is_write]
+    return tree_leaves([named[name] for name in names])
+
+
+def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
+    written = _written(op, named)
+    tensors = [value for value in named.values() if isinstance(value, Tensor)]
+    like = (
+        written or [t for t in tensors if isinstance(t, ShardedTensor) and t.numel() > 1] or [None]
+    )[0]
+    if not isinstance(like, ShardedTensor) or len(op._schema.returns) != 1:
+        return NotImplemented
+    if any(t.shape != like.shape and (t.numel() != 1 or t.dim() > like.dim()) for t in tensors):
+        return NotImplemented
+    group, placement = like.group, like.placement
+
+    def operand(value: Tensor) -> Tensor:
+        if value.shape == like.shape:
+            return placed(group, value, placement)
+        return gathered(value).reshape(value.shape[:1])
+
+    if op is torch.ops.aten.copy_.default and named["src"].shape == like.shape:
+        source = named["src"]
+        if source.dtype is like.dtype and getattr(source, "placement", None) != placement:
+            group.call(_move, _handle_of(group, source), like)  # without a copy between
+            return like
+    operands = tree_map_only(Tensor, operand, _for_ranks(named))
+    if written:
+        group.call(_apply, str(op), operands, None)
+        return like
+    return _reshaped(call(group, _apply, str(op), operands, like), like.shape)
+
+
+def _for_ranks(named: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in named.items() if name not in _OF_MEMORY}
+
+
+def _new(named: dict[str, Any], value: float | None) -> Tensor:
+    """Return a new tensor: placed like one or several of `self`, or else by its rows."""
+    like, shape = named["self"], named["size"]
+    dtype, numel = named.get("dtype") or like.dtype, math.prod(shape)
+    if len(shape) == 1 and like.numel() and numel and numel % like.numel() == 0:
+        placement = Placement.joined([like.placement] * (numel // like.numel()))
+    elif numel < FEW_VALUES:
+        return torch.full(shape, value or 0, dtype=dtype, device="cpu")
+    else:
+        placement = Placement.by_rows(shape, like.group.size)
+    return _reshaped(call(like.group, _allocate, placement, dtype, value), shape)
+
+
+def _concatenated(named: dict[str, Any]) -> Any:
+    tensors = named["tensors"]
+    if any(tensor.dim() != 1 for tensor in tensors):
+        return NotImplemented
+    group = next(tensor.group for tensor in tensors if isinstance(tensor, ShardedTensor))
+    return call(group, _concatenate, [_handle_of(group, tensor) for tensor in tensors])
+
+
+def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
+    """Return a reduction of all elements, from one number of each rank."""
+    name, values = op.overloadpacket.__name__, named.get("self")
+    is_pair = name in ("dot", "equal")
+    is_known = is_pair or name == "aminmax" or (name in _REPEATABLE and named.get("ord") != 0)
+    is_whole = named.get("dim") in (None, []) and not named.get("keepdim")
+    if not (is_known and is_whole and isinstance(values, ShardedTensor) and values.numel()):
+        return NotImplemented
+    others = [v for key, v in named.items() if key != "self" and isinstance(v, Tensor)]
+    if len(others) != is_pair or any(other.shape != values.shape for other in others):
+        return NotImplemented
+    group = values.group
+    operands = tree_map_only(Tensor, lambda t: placed(group, t, values.placement), named)
+    results = [r for r in group.call(_reduce, str(op), operands) if r is not None]
+    if name == "equal":
+        return all(results)
+    each = torch.stack(tree_leaves(results))
+    return each.sum() if name == "dot" else op(**{**named, "self": each})
+
+
+def _in_first_process(op: OpOverload, named: dict[str, Any]) -> Any:
+    """Do an operation on gathered operands, and write back what it has changed."""
+    handles = {id(v): v for v in tree_leaves(named) if isinstance(v, ShardedTensor)}
+    if op is not torch.ops.aten.copy_.default and any(
+        handle.numel() > _MANY_VALUES for handle in handles.values()
+    ):
+        _warn_of_gathering(op.overloadpacket.__name__)
+    whole = {key: gathered(handle) for key, handle in handles.items()}
+    result = op(**tree_map_only(ShardedTensor, lambda handle: whole[id(handle)], named))
+    changed = {id(whole[id(v)]): v for v in _written(op, named) if id(v) in handles}
+    for handle in changed.values():
+        handle.group.call(_move, _handle_of(handle.group, whole[id(handle)]), handle)
+    return tree_map_only(Tensor, lambda tensor: changed.get(id(tensor), tensor), result)
+
+
+@cache
+def _warn_of_gathering(name: str) -> None:
+    _log.warning(
+        "the method uses the operation %r, which the ranks of a site cannot do each on its own "
+        "range; the first process gathers the whole vector for it, and needs that memory",
+        name,
+    )
+
+
+# -------------------------------------------------------------------------------- on the ranks
+
+
+@on_ranks
+def _allocate(
+    group: ShardGroup, placement: Placement, dtype: torch.dtype, value: float | None
+) -> Shard:
+    local = torch.empty(placement.local_numel(group.rank), dtype=dtype, device=group.device)
+    return Shard(placement, local if value is None else local.fill_(value))
+
+
+@on_ranks
+def _take_kept(group: ShardGroup, name: str, numel: int, dtype: torch.dtype) -> Shard:
+    local = torch.empty(0, dtype=dtype, device="cpu") if group.rank else group.kept[name]
+    return Shard(Placement.of([numel], [0]), local)
+
+
+@on_ranks
+def _move(group: ShardGroup, source: Shard, target: Shard) -> None:
+    group.move(source, target)
+
+
+@on_ranks
+def _concatenate(group: ShardGroup, shards: list[Shard]) -> Shard:
+    local = torch.cat([shard.local.to(group.device) for shard in shards])
+    return Shard(Placement.joined(shard.placement for shard in shards), local)
+
+
+def _run(name: str, named: dict[str, Any]) -> Any:
+    """Run an operation, such as "aten.add.Tensor", on this rank's part of its arguments."""
+    space, packet, overload = name.split(".")
+    op: OpOverload = getattr(getattr(getattr(torch.ops, space), packet), overload)
+    local = {key: v.local if isinstance(v, Shard) else v for key, v in named.items()}
+    if packet != "copy_":  # a payload may still be in host memory
+        tensors = [value for value in local.values() if isinstance(value, Tensor)]
+        device = (_written(op, local) or [t for t in tensors if not t.is_cpu] or tensors)[0].device
+        local = tree_map_only(Tensor, lambda tensor: tensor.to(device), local)
+    return op(**local)
+
+
+@on_ranks
+def _apply(group: ShardGroup, name: str, named: dict[str, Any], like: Shard | None) -> Shard | None:
+    result = _run(name, named)
+    return None if like is None else Shard(like.placement, result)
+
+
+@on_ranks
+def _reduce(group: ShardGroup, name: str, named: dict[str, Any]) -> Any:
+    if not named["self"].local.numel():
+        return None
+    return tree_map_only(Tensor, Tensor.cpu, _run(name, named))
