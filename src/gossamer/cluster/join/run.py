@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import socket
 import sys
@@ -29,6 +30,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.client import Client
@@ -43,6 +45,7 @@ from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
 from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.state_device import StateOn, checked_state_on
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
@@ -54,12 +57,15 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, Status
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.training.devices import own_stream
 from gossamer.training.settings import Training
 from gossamer.utils import grpc_environment
 from gossamer.utils.units import parse_duration
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -102,6 +108,7 @@ def join(
     rejoin_moments: Moments = "donor",
     batch_sizes: Sequence[int] | None = None,
     events: Events = silent,
+    state_on: StateOn = "auto",
 ) -> Run:
     """Join the run of the coordinator at `address` from your own training loop.
 
@@ -161,6 +168,9 @@ def join(
             give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
         events: function that is called in another thread with events: rounds, joins and losses
             of workers, and the end. Its errors are logged.
+        state_on: where the flat vector and the method's state are kept: on the model's "device",
+            which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
+            of what it has free, less gradients and moments.
 
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
     and for a scheduler without its optimizer.
@@ -200,13 +210,14 @@ def join(
         batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
         events=ListenerThread(events),
     )
+    state_on = checked_state_on(state_on, method)
     together = site_of(site)
-    own = (
-        partial(ClosureEngine.for_method, method, site=together, predict=predict)
+    engine = (
+        partial(ClosureEngine.for_method, method)
         if method.makes_own_steps
-        else partial(UserEngine.of, site=together, predict=predict, master_weights=master_weights)
+        else partial(UserEngine.of, master_weights=master_weights)
     )
-    run = Run(own, options, together)
+    run = Run(partial(engine, site=together, predict=predict, state_on=state_on), options, together)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
@@ -335,7 +346,9 @@ class Run:
         try:
             self._own.begin()
             if self._site.speaks:
-                self._result = self._thread.submit(asyncio.run, self._take_part())
+                if note := self._own.values.device_note:
+                    _log.warning("%s", note)
+                self._result = self._thread.submit(self._run_network_thread)
                 self._result.add_done_callback(lambda done: self._own.end(EndOfPart.of(done)))
             if not self._own.wait():
                 self._raise_failure()
@@ -392,6 +405,8 @@ class Run:
 
     def _finish(self, error: BaseException | None) -> None:
         is_early = error is None and self._site.speaks and not self.over
+        if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
+            error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
         self._leave(error)
         if is_early:
             warnings.warn(
@@ -567,6 +582,11 @@ class Run:
             self._process.stop()
         if self._main is not None:
             self._main.cancel(repr(error) if isinstance(error, Exception) else None)
+
+    def _run_network_thread(self) -> dict[str, Any]:
+        """Run this worker; its arithmetic on a device does not queue behind the user's steps."""
+        with own_stream(self._own.replica.parameters.device):
+            return asyncio.run(self._take_part())
 
     async def _take_part(self) -> dict[str, Any]:
         """Run this worker, in the network thread."""
