@@ -19,7 +19,6 @@ Accelerate and Lightning Fabric need no callback: pass the results of `accelerat
 from __future__ import annotations
 
 import sys
-import threading
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -99,10 +98,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
             )
         self._run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
-        # A Trainer that fails calls no callback, and the network's thread would continue.
-        failure = RunFailed("its Trainer has failed")
-        threading._register_atexit(self._leave, failure)  # type: ignore[attr-defined]
-        self._run.__enter__()
+        self._run.start()  # a Trainer that fails calls no callback: the run is left at exit then
         self._lasts_as_the_run = args.max_steps == self._run.num_steps
         self._follow_run(state, control)
         if self._run.steps_completed:
@@ -117,7 +113,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Count the step; at the end of a round, wait for the others."""
-        num_samples = args.train_batch_size * args.gradient_accumulation_steps
+        num_samples = self._losses.take_tokens()
+        if num_samples is None:
+            num_samples = args.train_batch_size * args.gradient_accumulation_steps
         if self._run.step(self._losses.take(), num_samples=num_samples):
             self._follow_run(state, control)
             self._pause_for(control)
@@ -173,10 +171,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not self._run.over:
             self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
 
-    def _leave(self, error: RunFailed | None = None) -> None:
+    def _leave(self) -> None:
         self._pause.close()
         self._losses.end()
-        self._run._leave(error)
+        self._run._leave()
 
 
 class LightningCallback:
@@ -252,7 +250,8 @@ class LightningCallback:
     ) -> None:
         """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
         self._pause.close()
-        self._num_samples += _batch_size(batch) or 1  # some methods weigh workers by it
+        tokens = _tokens(batch)  # some methods weigh workers by the count
+        self._num_samples += (_batch_size(batch) or 1) if tokens is None else int(tokens)
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):  # Lightning has divided it
             self._losses.append(loss.detach().float().mean() * trainer.accumulate_grad_batches)
@@ -321,6 +320,15 @@ class LightningCallback:
             self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
 
 
+def _tokens(batch: object) -> Tensor | int | None:
+    """Return the number of a batch's `input_ids` without padding; None if it has none."""
+    if not isinstance(batch, Mapping) or not isinstance(ids := batch.get("input_ids"), Tensor):
+        return None
+    mask = batch.get("attention_mask")
+    is_of_tokens = isinstance(mask, Tensor) and mask.shape == ids.shape
+    return torch.count_nonzero(batch["attention_mask"]) if is_of_tokens else ids.numel()
+
+
 def _batch_size(batch: Any) -> int:
     """Return the length of the first tensor in a batch; 0 if it has none."""
     if isinstance(batch, Tensor):
@@ -360,11 +368,12 @@ def _factor(args: Any) -> float:
 
 
 class _Losses:
-    """Collects the losses of the batches of one step, which callbacks are not given."""
+    """Collects the losses and tokens of the batches of one step, which callbacks are not given."""
 
     def __init__(self) -> None:
         self._handle: Any = None
         self._found: list[Tensor] = []
+        self._tokens: list[Tensor | int] = []
         self._add_up = False
         self._factor = 1.0
 
@@ -387,6 +396,8 @@ class _Losses:
     def _on_forward(
         self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any
     ) -> None:
+        if model.training and (tokens := _tokens(named)) is not None:
+            self._tokens.append(tokens)
         loss = getattr(output, "loss", None)
         if not model.training or not isinstance(loss, Tensor):
             return
@@ -394,6 +405,12 @@ class _Losses:
         self._add_up = named.get("num_items_in_batch") is not None
         # With several GPUs this is called in a thread for each.
         self._found.append(loss.detach() * (self._factor if self._add_up else 1))
+
+    def take_tokens(self) -> int | None:
+        """Return the tokens of the step; None if the model was given no `input_ids`."""
+        tokens = self._tokens
+        self._tokens = []
+        return sum(map(int, tokens)) if tokens else None
 
     def take(self) -> Tensor | None:
         """Return the loss of the step; None if the model's outputs had none."""

@@ -58,14 +58,20 @@ class HalfDone:
 
     def __init__(self) -> None:
         self.works: list[str] = []
+        self.samples: list[int] = []
 
     def use(self, model: nn.Module, **others: Any) -> None:
         """Take anything."""
 
-    def __enter__(self) -> HalfDone:
-        return self
+    def start(self) -> None:
+        """Do nothing."""
 
-    def _leave(self, error: object) -> None:
+    def step(self, loss: object, *, num_samples: int) -> bool:
+        """Note the samples."""
+        self.samples.append(num_samples)
+        return False
+
+    def _leave(self) -> None:
         """Do nothing."""
 
     @contextmanager
@@ -89,6 +95,28 @@ def test_an_evaluation_before_the_first_step_is_announced() -> None:
     assert run.works == ["evaluation"] and state.max_steps == 4
     callback.on_step_begin(arguments, state, control)
     assert run.works == []
+
+
+class TakesAnything(nn.Module):
+    """A model without outputs."""
+
+    def forward(self, **inputs: object) -> None:
+        """Do nothing."""
+
+
+def test_a_step_counts_its_tokens_without_padding_or_else_its_examples() -> None:
+    run: Any = HalfDone()
+    callback, model = GossamerCallback(run), TakesAnything()
+    arguments = SimpleNamespace(train_batch_size=2, gradient_accumulation_steps=2)
+    callback._losses.listen(model, 1.0)
+    ids = torch.ones(2, 3)
+    model.eval()(input_ids=ids)
+    model.train()(input_ids=ids, attention_mask=torch.tensor([[1, 1, 0], [1, 0, 0]]))
+    model(input_ids=ids)
+    callback.on_step_end(arguments, None, SimpleNamespace())
+    model(pixel_values=ids)
+    callback.on_step_end(arguments, None, SimpleNamespace())
+    assert run.samples == [3 + 6, 2 * 2]
 
 
 def test_a_trainer_without_epochs_for_the_rest_of_its_run_fails() -> None:
