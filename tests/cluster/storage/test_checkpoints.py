@@ -6,6 +6,7 @@ import itertools
 import os
 import struct
 import threading
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
 from gossamer.comm.state import shared_tensors
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.launch.recipe_session import first_round
 from gossamer.membership.protocol import Entry
@@ -181,6 +183,35 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
     loaded.point = torch.zeros(len(state.point) + 1)
     with pytest.raises(CheckpointError, match="of another model"):
         SyncerCheckpoints(tmp_path).load(loaded)
+
+
+@pytest.mark.parametrize("in_parts", [True, False])
+def test_a_syncer_keeps_its_own_fragments_of_a_whole_checkpoint(
+    tmp_path: Path, in_parts: bool
+) -> None:
+    """Earlier releases saved the whole model in each syncer's folder."""
+    method = build_method("decoupled_diloco", {"inner_steps": 4, "fragments": 4})
+    _, (replica,) = JOB.build_engine().new_replicas(1)
+    whole, fragments = method.init_syncer(replica, 2), method.cut(replica.layout)
+    whole.point.copy_(torch.arange(replica.layout.numel))
+    whole.momentum.copy_(-whole.point)
+    parts = method.syncer_parts(whole, replica.layout) if in_parts else {}
+    SyncerCheckpoints(tmp_path, RUN).save(whole, parts)
+    slices = [*fragments[3].slices, *fragments[1].slices]
+    share = SyncerShare(slices, replica.layout.numel)
+    expected = sorted(i for piece in slices for i in range(piece.start, piece.stop))
+    for version in (1, 2):
+        newest = max(tmp_path.glob("merge-*"))
+        assert read_sealed(newest)["schema_version"] == version
+        blank = method.init_syncer(replace(replica, parameters=torch.zeros(len(expected))), 2)
+        own = SyncerCheckpoints(tmp_path).load(blank, share)
+        assert own.point.tolist() == expected == own.momentum.neg().tolist()
+        SyncerCheckpoints(tmp_path, RUN).save(own, parts, share)
+    stored = [t for file in newest.glob("*.safetensors") for _, t in read_tensors(file)]
+    assert sum(t.numel() for t in stored if t.is_floating_point()) == 2 * len(expected)
+    for other in (None, SyncerShare([slice(0, len(expected))], replica.layout.numel)):
+        with pytest.raises(CheckpointError, match="another syncer's fragments"):
+            SyncerCheckpoints(tmp_path).load(blank, other)
 
 
 def test_a_syncer_that_is_back_has_what_its_payloads_had_lost(tmp_path: Path) -> None:

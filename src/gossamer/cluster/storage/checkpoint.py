@@ -10,7 +10,8 @@ trained alone. A checkpoint also names the workers without which its last averag
 their checkpoints of that round may hold another result, and do not count.
 
 A syncer of a large model has a file for each fragment. It writes those that were merged, and takes
-the others over by hard links; its two checkpoints share no file.
+the others over by hard links; its two checkpoints share no file. One of several syncers that divide
+the fragments saves only its own (version 2), and takes only those from a checkpoint of version 1.
 
 `state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). Damaged
 checkpoints are never offered or loaded.
@@ -42,11 +43,13 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
 from gossamer.runtime.state_transfer import check_model
+from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
     FolderLock,
@@ -62,6 +65,7 @@ from gossamer.utils.run_files import ROUND_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 1
+SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _log = logging.getLogger(__name__)
@@ -117,6 +121,7 @@ class Checkpoints:
     digits: ClassVar[int]
     file: ClassVar[str]
     kept: ClassVar[int]
+    versions: ClassVar[tuple[int, ...]] = (SCHEMA_VERSION,)  # that it reads
 
     def __init__(
         self,
@@ -141,7 +146,7 @@ class Checkpoints:
         """Return the complete checkpoints, damaged or not, after checking new ones' versions."""
         found = complete(self.root, self.stem)
         unread = [folder for n, folder in found.items() if self._documents.get(n) is None]
-        check_versions(unread, [SCHEMA_VERSION])
+        check_versions(unread, self.versions)
         return found
 
     def damaged(self) -> set[int]:
@@ -162,7 +167,7 @@ class Checkpoints:
 
     def _document(self, number: int) -> dict[str, Any]:
         folder = self._folder(number)
-        check_versions([folder], [SCHEMA_VERSION])
+        check_versions([folder], self.versions)
         return read_sealed(folder)
 
     def _content(
@@ -381,13 +386,21 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
+    versions = (SCHEMA_VERSION, SHARE_VERSION)
 
-    def save(self, state: MethodState, parts: Mapping[str, Sequence[slice]] | None = None) -> int:
+    def save(
+        self,
+        state: MethodState,
+        parts: Mapping[str, Sequence[slice]] | None = None,
+        share: SyncerShare | None = None,
+    ) -> int:
         """Write a checkpoint of the state, wait until it is on disk, and return its number.
 
         Args:
             parts: see `gossamer.methods.base.Method.syncer_parts`. Each gets a file, which is
-                written only if it is new. Its tensors are named "vector@offset".
+                written only if it is new. Its tensors are named "vector@offset", by their offsets
+                in the whole model.
+            share: what the state's vectors hold of the model; None: all of it.
 
         Raises `OSError` where the disk is full or may not be written to; what was there stays.
         """
@@ -396,16 +409,21 @@ class SyncerCheckpoints(Checkpoints):
         vectors = {name: tensors.pop(name) for name in state.in_parts} if parts else {}
         files = {
             f"{part}.safetensors": {
-                f"{n}@{s.start}": v[s] for n, v in vectors.items() for s in slices
+                f"{name}@{piece.start}": vector[piece if share is None else share.local(piece)]
+                for name, vector in vectors.items()
+                for piece in slices
             }
             for part, slices in (parts or {}).items()
+            if share is None or share.holds(slices)
         }
-        document = {"state": state_scalars(state), "parts": list(files)}
+        document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
+        if share is not None and not share.is_whole:
+            document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
         self.write(Snapshot(number, tensors, document, files))
         return number
 
-    def load(self, blank: MethodState) -> MethodState:
-        """Return the newest state, whose tensors are `blank`'s.
+    def load(self, blank: MethodState, share: SyncerShare | None = None) -> MethodState:
+        """Return the newest state, whose tensors are `blank`'s; see `save` for `share`.
 
         Raises `CheckpointError` where files are missing, damaged or of another model.
         """
@@ -416,8 +434,15 @@ class SyncerCheckpoints(Checkpoints):
         path = self._folder(numbers[-1]) / self.file
         tensors = state_tensors(blank)
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
+        if "share" in document and (share is None or document["share"] != _bounds(share)):
+            raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
         if files := [path.with_name(name) for name in document.get("parts", ())]:
-            _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts})
+            _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts}, share)
+        elif share is not None and not share.is_whole and "share" not in document:
+            saved = {
+                name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
+                for name in saved
+            }
         self._written.clear()  # merges that were lost are made again, under the same names
         return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
 
@@ -435,13 +460,30 @@ def _state(path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str,
         raise CheckpointError(f"{path} is of another method: {error}") from None
 
 
-def _read_parts(files: Sequence[Path], vectors: dict[str, Tensor]) -> None:
+def _bounds(share: SyncerShare) -> list[list[int]]:
+    return [[piece.start, piece.stop] for piece in share.slices]
+
+
+def _share_of(path: Path, whole: Tensor, share: SyncerShare) -> Tensor:
+    """Return a syncer's share of a vector [P] from `path`. Raises `CheckpointError`."""
+    if whole.shape != (share.model_numel,):
+        raise CheckpointError(f"{path} is of another model")
+    return gather(whole, share.slices)
+
+
+def _read_parts(
+    files: Sequence[Path], vectors: dict[str, Tensor], share: SyncerShare | None
+) -> None:
     """Fill vectors from the files of their parts. Raises `CheckpointError` as `_read_into` does."""
     missing = sum(vector.numel() for vector in vectors.values())
     for path in files:
         for key, values in StoredTensors(path).items():
             name, _, offset = key.partition("@")
-            target = vectors[name][int(offset) :][: len(values)] if name in vectors else None
+            piece = slice(int(offset), int(offset) + len(values))
+            local = piece if share is None else share.local(piece)
+            if local is None and share is not None and piece.stop <= share.model_numel:
+                continue  # another syncer's
+            target = vectors[name][local] if local is not None and name in vectors else None
             if target is None or (target.shape, target.dtype) != (values.shape, values.dtype):
                 raise CheckpointError(f"{path} is of another model")
             target.copy_(values)

@@ -3,6 +3,7 @@
 - `letters`: messages that belong to no round, and of which only the newest counts.
 - `quorum`, `reports`: when a merge stops waiting, and whom it asks.
 - `shards`: several syncers that divide the fragments or the learners.
+- `share`: the part of the model that one syncer process holds.
 - `token_budget`: runs that end after a number of tokens.
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.

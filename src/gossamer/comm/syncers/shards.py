@@ -148,7 +148,10 @@ class ByFragment:
     async def _outer_gradient(self, part: Fragment, given: Tensor) -> Tensor:
         if given.is_meta or not self._ctx.encoding.is_exact:  # see `answer_pull`
             return given
-        return await self._ctx.compute(lambda: gather(self._state.point, part.slices).sub_(given))
+        point = self._state.point
+        return await self._ctx.compute(
+            lambda: torch.sub(gather(point, part.slices), given, out=given)
+        )
 
     def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
         """Return whether a fragment is lost, or is from an old copy of the syncer's disk.
