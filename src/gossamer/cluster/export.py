@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import signature
+from itertools import groupby
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from safetensors import SafetensorError
@@ -17,7 +20,9 @@ from gossamer.cluster.storage.selection import select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
+from gossamer.sharding import ShardedTensor, gathered
 from gossamer.training.engine import Engine
+from gossamer.training.layout import plain_name
 from gossamer.training.task import Exports
 from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
@@ -27,6 +32,8 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")
+_FILES = 16  # of a site's model; the first process holds the weights of one at a time
+_FILE_BYTES_MIN, _FILE_BYTES_MAX = 16 << 20, 2 << 30
 _log = logging.getLogger(__name__)
 
 
@@ -119,6 +126,9 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
     once; load it with `safetensors.torch.load_model`. Tensors of types that safetensors lacks are
     converted: complex128 to complex64, others to fp32.
 
+    Sharded tensors are written by their ranks. For `save_pretrained` they are gathered: those of a
+    Transformers model file by file, and of a PEFT model without its frozen matrices.
+
     Args:
         state: the tensors to write; those in `model` may differ.
         task: of a recipe; a task with `export` writes the model itself.
@@ -142,10 +152,71 @@ def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task:
     if not isinstance(model, SavesPretrained):
         write_tensors(folder / "model.safetensors", once)
     elif _takes_state(model):
-        model.save_pretrained(str(folder), state_dict=once)
+        _save_pretrained(folder, model, once)
     else:
         model.load_state_dict({**model.state_dict(), **state})  # it keeps what is no tensor
         model.save_pretrained(str(folder))
+
+
+def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
+    is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
+    is_transformers = any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
+    groups = [list(state)]
+    if is_sharded and hasattr(model, "peft_config"):
+        groups = [_for_adapters(model, state)]
+    elif is_sharded and is_transformers:
+        groups = list(_by_file(state))
+    if len(groups) == 1:
+        model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in groups[0]})
+        return
+    files = []
+    for names in groups:
+        model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in names})
+        for path in sorted(folder.glob("model*.safetensors")):  # the next call would remove it
+            files.append(path.rename(folder / f"{len(files)}.partial"))
+    weight_map = {}
+    for number, path in enumerate(files, start=1):
+        name = f"model-{number:05d}-of-{len(files):05d}.safetensors"
+        weight_map |= dict.fromkeys(StoredTensors(path.rename(folder / name)), name)
+    metadata = {"total_size": sum(tensor.nbytes for tensor in state.values())}
+    index = json.dumps({"metadata": metadata, "weight_map": weight_map}, indent=2)
+    (folder / "model.safetensors.index.json").write_text(index)
+
+
+def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
+    """Yield the names for each file of a model.
+
+    A numbered layer stays in one file, as Transformers may join its tensors when it saves them.
+    """
+    total = sum(tensor.nbytes for tensor in state.values())
+    limit = min(max(total // _FILES, _FILE_BYTES_MIN), _FILE_BYTES_MAX)
+
+    def layer_of(name: str) -> str:
+        numbered = re.match(r".*?\.\d+\.", name)
+        return numbered[0] if numbered else name.rpartition(".")[0]
+
+    names: list[str] = []
+    for _, group in groupby(state, layer_of):
+        layer = list(group)
+        if names and sum(state[name].nbytes for name in (*names, *layer)) > limit:
+            yield names
+            names = []
+        names += layer
+    yield names
+
+
+def _for_adapters(model: Any, state: Mapping[str, Tensor]) -> list[str]:
+    """Return the names that PEFT may save: all but the base model's frozen hidden matrices."""
+    getters = (getattr(model, f"get_{end}_embeddings", None) for end in ("input", "output"))
+    embeddings = [module for get in getters if get is not None and (module := get()) is not None]
+    kept = {id(parameter) for module in embeddings for parameter in module.parameters()}
+    frozen = {
+        plain_name(name)
+        for name, parameter in model.named_parameters()
+        if parameter.dim() > 1 and not parameter.requires_grad and id(parameter) not in kept
+    }
+    adapters = set(model.peft_config)
+    return [name for name in state if name not in frozen or adapters.intersection(name.split("."))]
 
 
 def _takes_state(model: SavesPretrained) -> bool:

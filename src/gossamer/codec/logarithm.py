@@ -25,13 +25,22 @@ def log_bytes(numel: int) -> int:
     return numel + _SCALE_BYTES
 
 
-def log_encoded(values: Tensor) -> Tensor:
-    """Return `values` [n] as a uint8 payload [n + 4]."""
+def largest_size(values: Tensor) -> Tensor:
+    """Return the largest magnitude in fp32, which is a payload's scale; NaN where a value is."""
+    low, high = values.aminmax()
+    return torch.maximum(-low, high).float()
+
+
+def log_encoded(values: Tensor, largest: Tensor | None = None) -> Tensor:
+    """Return `values` [n] as a uint8 payload [n + 4]: the scale, and a byte for each.
+
+    Args:
+        largest: the `largest_size` of a longer vector, if `values` are a part of it.
+    """
     payload = values.new_empty(log_bytes(values.numel()), dtype=torch.uint8)
-    if payload.is_meta or values.numel() == 0:
+    if payload.is_meta or (values.numel() == 0 and largest is None):
         return payload.zero_()
-    low, high = values.aminmax()  # NaN where one is
-    largest = torch.maximum(-low, high).float()
+    largest = largest_size(values) if largest is None else largest
     payload[:_SCALE_BYTES] = as_bytes(largest.reshape(1))
     for codes, some in blocks_of(payload[_SCALE_BYTES:], values):
         level = some.float().div(largest).abs_().log2_().mul_(_STEPS).round_()

@@ -2,6 +2,9 @@
 
 Values that differ between workers are sent with fewer bits. Values that all workers hold alike are
 sent as they are, unless the method rounds them on all workers afterwards (`comm.rounding`).
+
+The ranks of a site encode and decode their own ranges. A payload has the same bytes with any number
+of ranks.
 """
 
 from __future__ import annotations
@@ -16,11 +19,22 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor
 
-from gossamer.codec.logarithm import log_bytes, log_decoded, log_encoded
+from gossamer.codec.logarithm import largest_size, log_bytes, log_decoded, log_encoded
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import EncodingError
+from gossamer.sharding import (
+    Placement,
+    Shard,
+    ShardedTensor,
+    ShardGroup,
+    call,
+    gathered,
+    on_ranks,
+    placed,
+)
 from gossamer.training.devices import to_host
 from gossamer.training.layout import blocks_of
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import is_finite
 
 PART_VALUES = 1 << 22
@@ -141,9 +155,12 @@ class Part:
         return payload.shape == (sum(self._sizes()),) and payload.dtype is dtype
 
     def of(self, tensors: Mapping[str, Tensor]) -> Tensor:
-        """Return the part's payload, in a tensor of its own in host memory."""
-        pieces = [to_host(tensors[name].detach().reshape(-1)[a:b]) for name, a, b in self.slices]
-        return torch.cat([_encoded(piece, self.writing) for piece in pieces])
+        """Return the part's payload, in a tensor of its own in host memory; sharded if they are."""
+        pieces = [tensors[name].detach().reshape(-1)[a:b] for name, a, b in self.slices]
+        group = next((p.group for p in pieces if isinstance(p, ShardedTensor)), None)
+        if group is not None:
+            return _sharded_payload(group, pieces, self.writing)
+        return torch.cat([_encoded(to_host(piece), self.writing) for piece in pieces])
 
     def put(self, payload: Tensor, tensors: Mapping[str, Tensor]) -> None:
         """Decode a payload into its slices of `tensors`, which must be contiguous.
@@ -152,7 +169,11 @@ class Part:
         """
         pieces = torch.split(payload, self._sizes())
         for (name, start, end), piece in zip(self.slices, pieces, strict=True):
-            _decode(piece, self.writing, tensors[name].view(-1)[start:end])
+            out = tensors[name].view(-1)[start:end]
+            if isinstance(out, ShardedTensor):
+                _decode_sharded(piece, self.writing, out)
+            else:
+                _decode(gathered(piece), self.writing, out)
 
 
 def round_as_sent_(values: Tensor, writing: Writing) -> None:
@@ -160,9 +181,12 @@ def round_as_sent_(values: Tensor, writing: Writing) -> None:
 
     For "fp24" and "bf16", with which rounding a second time changes nothing.
     """
-    if not values.is_meta:
+    if isinstance(values, ShardedTensor):
+        values.group.start(_round_own, values, writing).result()
+    elif not values.is_meta:
         for (block,) in blocks_of(values):
             _decode(_encoded(to_host(block), writing), writing, block)
+            beat()
 
 
 def _encoded(values: Tensor, writing: Writing) -> Tensor:
@@ -185,6 +209,67 @@ def _decode(payload: Tensor, writing: Writing, out: Tensor) -> None:
         log_decoded(payload, out)
     else:
         out.copy_(payload)
+
+
+def _payload_placement(values: Placement, writing: Writing) -> Placement:
+    """Return the placement in which each rank has its own values' part of a payload."""
+    own = Placement.of(values.lengths * (3 if writing == "fp24" else 1), values.ranks)
+    scale = Placement.of([log_bytes(0) if writing == "log8" else 0], [0])
+    return Placement.joined([scale, own])
+
+
+def _sharded_payload(group: ShardGroup, pieces: Sequence[Tensor], writing: Writing) -> Tensor:
+    handles = [
+        p if isinstance(p, ShardedTensor) else placed(group, p, Placement.of([p.numel()], [0]))
+        for p in pieces
+    ]
+    scales = None
+    if writing == "log8":
+        scales = torch.stack(group.call(_largest_of_own, handles)).amax(dim=0)
+    return call(group, _encode_own, handles, writing, scales)
+
+
+def _decode_sharded(payload: Tensor, writing: Writing, out: ShardedTensor) -> None:
+    scale = gathered(payload[: log_bytes(0)]) if writing == "log8" else None
+    own = placed(out.group, payload, _payload_placement(out.placement, writing))
+    out.group.call(_decode_own, own, writing, scale, out)
+
+
+@on_ranks
+def _largest_of_own(group: ShardGroup, pieces: Sequence[Shard]) -> Tensor:
+    sizes = [float(largest_size(local)) if local.numel() else 0.0 for _, local in pieces]
+    return torch.tensor(sizes, dtype=torch.float32, device="cpu")
+
+
+@on_ranks
+def _encode_own(
+    group: ShardGroup, pieces: Sequence[Shard], writing: Writing, scales: Tensor | None
+) -> Shard:
+    values = [to_host(piece.local) for piece in pieces]
+    if scales is None:
+        payloads = [_encoded(own, writing) for own in values]
+    else:
+        first = log_bytes(0) if group.rank else 0
+        payloads = [log_encoded(*pair)[first:] for pair in zip(values, scales, strict=True)]
+    placement = Placement.joined(_payload_placement(piece.placement, writing) for piece in pieces)
+    return Shard(placement, torch.cat(payloads))
+
+
+@on_ranks
+def _decode_own(
+    group: ShardGroup, payload: Shard, writing: Writing, scale: Tensor | None, out: Shard
+) -> None:
+    if out.local.numel():
+        own = payload.local.to(out.local.device)
+        if scale is not None and group.rank:
+            own = torch.cat([scale.to(own.device), own])
+        _decode(own, writing, out.local)
+
+
+@on_ranks
+def _round_own(group: ShardGroup, values: Shard, writing: Writing) -> None:
+    if values.local.numel():
+        round_as_sent_(values.local, writing)
 
 
 def parts_of(items: Sequence[Item], num_parameters: int) -> list[Part]:

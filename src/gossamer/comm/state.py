@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
+from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
 
@@ -66,14 +67,21 @@ def check_state(state: object, replica: Replica) -> MethodState:
     if not isinstance(state, MethodState):
         raise ConfigError(f"the method's `init`: a MethodState has to be returned; got {state!r}")
     state_scalars(state)
-    own = {tensor.untyped_storage()._cdata for tensor in tensors_by_name(replica, {}).values()}
+    own = {_memory_of(tensor) for tensor in tensors_by_name(replica, {}).values()}
     for name, tensor in state_tensors(state).items():
-        if tensor.untyped_storage()._cdata in own:
+        if _memory_of(tensor) in own:
             raise ConfigError(
                 f"{type(state).__name__}.{name} is the replica's own memory, and would change "
                 f"whenever the worker trains; give the state a copy, with .clone()"
             )
     return state
+
+
+def _memory_of(tensor: Tensor) -> int:
+    """Return a number that is the same for all views of a tensor."""
+    if isinstance(tensor, ShardedTensor):
+        return tensor.reference[0]
+    return int(tensor.untyped_storage()._cdata)
 
 
 def _fields(state: MethodState) -> dict[str, Any]:

@@ -3,7 +3,8 @@
 The donor sends a header (what follows, counters), then the tensors in parts, and at last a digest.
 The joiner checks the header against its own model before it takes anything, and the digest before
 it continues. Nothing is sent twice: state that equals the parameters at every boundary is copied
-from them. `comm.manifest` says what is rounded.
+from them. `comm.manifest` says what is rounded. A site's parts are sharded, and each rank makes,
+checks and decodes its own ranges of them.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.comm.checks import checksum
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
-from gossamer.comm.manifest import Item, Part, Writing, parts_of
+from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
     moments_of,
@@ -37,9 +39,10 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
 from gossamer.membership.spec import Moments
-from gossamer.training.devices import to_host
-from gossamer.training.layout import blocks_of
+from gossamer.sharding import gathered
+from gossamer.sharding.crc import crc32
 from gossamer.training.replica import Replica
+from gossamer.utils.pieces import host_pieces
 
 _START = Tag("start", 0)
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
@@ -275,12 +278,16 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
     """
     replica, first = ctx.replica, workers[0]
     tensors = [t for t in (replica.parameters, replica.buffers, replica.counters) if t.numel()]
-    own = await ctx.compute(digest, tensors)
+    hasher = _Hasher()
+    for tensor in tensors:
+        await ctx.compute(hasher.add, tensor)
+    own = hasher.digest()
+    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
     if ctx.worker == first:
         head = _as_bytes(json.dumps({"model": replica.model, "digest": own}))
         async with ctx.task_group() as tasks:  # nobody trains on them before it ends
             for peer in workers[1:]:
-                tasks.start(_give_start(ctx, peer, head, tensors))
+                tasks.start(_give_start(ctx, peer, head, pieces))
         return
     received = await recv_until_delivered(ctx, first, _START)
     if received is None:
@@ -294,19 +301,20 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
     answer = torch.tensor([wants], dtype=torch.uint8, device="cpu")
     await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
     check_model(model, replica.model, f"worker {first}")
-    for part, tensor in enumerate(tensors if wants else ()):
-        await _take_start(ctx, first, part, tensor)
+    for part, piece in enumerate(pieces if wants else ()):
+        await _take_start(ctx, first, part, piece)
 
 
-async def _give_start(ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor]) -> None:
+async def _give_start(ctx: Context, peer: int, head: Tensor, pieces: Sequence[Tensor]) -> None:
     """Send a peer the header of the initial values, and the values if it asks for them."""
     if not await send_until_delivered(ctx, peer, _START, head, CONTROL):
         return
     answer = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
     if answer is None or not answer.any():
         return
-    for part, tensor in enumerate(tensors):
-        await send_until_delivered(ctx, peer, _START._replace(phase=2, part=part), tensor)
+    for part, piece in enumerate(pieces):
+        if not await send_until_delivered(ctx, peer, _START._replace(phase=2, part=part), piece):
+            return
 
 
 async def _take_start(ctx: Context, first: int, part: int, tensor: Tensor) -> None:
@@ -327,14 +335,27 @@ def _no_start(first: int) -> OutOfSync:
 
 def digest(tensors: Sequence[Tensor]) -> str | None:
     """Return the tensors' blake2b digest in 32 hex digits; None for tensors without storage."""
-    hasher = _Hasher()
+    if any(tensor.is_meta for tensor in tensors):
+        return None
+    hasher = hashlib.blake2b(digest_size=16)
     for tensor in tensors:
-        hasher.add(tensor)
-    return hasher.digest()
+        for piece in _pieces(tensor):
+            for data in host_pieces(gathered(piece)):
+                hasher.update(data)
+    return hasher.hexdigest()
+
+
+def _pieces(tensor: Tensor) -> list[Tensor]:
+    """Return flat slices of a tensor, of which any process has room for one."""
+    flat = tensor.detach().reshape(-1)
+    return [flat[start : start + PART_VALUES] for start in range(0, len(flat), PART_VALUES)]
 
 
 class _Hasher:
-    """Computes the digest of tensors that are added one by one."""
+    """Computes a digest of tensors that are added one by one, to compare with another worker's.
+
+    Unlike `digest` it consists of checksums, which the ranks of a site compute on their own ranges.
+    """
 
     def __init__(self) -> None:
         self._hasher = hashlib.blake2b(digest_size=16)
@@ -345,8 +366,7 @@ class _Hasher:
         if tensor.is_meta:
             self._known = False
             return
-        for (block,) in blocks_of(tensor.detach().contiguous().reshape(-1)):
-            self._hasher.update(to_host(block).view(torch.uint8).numpy().data)
+        self._hasher.update(f"{crc32(tensor):08x}{checksum(tensor):016x}".encode())
 
     def digest(self) -> str | None:
         """Return the digest of the tensors added so far; None if one had no storage."""

@@ -5,7 +5,8 @@ values. Each operation on a handle is sent to all ranks, and each does it on its
 site has one lease, one vote and one view, and no process holds the whole model.
 
 `placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
-has the handle with its operations. May import `errors` and `utils`.
+has the handle with its operations. `crc` sums up bytes that lie on several ranks.
+May import `errors` and `utils`.
 """
 
 from gossamer.sharding.group import Shard, ShardGroup, ShardJob, on_ranks

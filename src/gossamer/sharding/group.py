@@ -12,7 +12,7 @@ import importlib
 import itertools
 import json
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -24,7 +24,7 @@ from torch import Tensor
 import gossamer.errors
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.sharding.placement import Placement
-from gossamer.utils.heartbeat import beat
+from gossamer.utils.heartbeat import beat, listening
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -97,6 +97,7 @@ class ShardGroup:
         self._own_keys = itertools.count(-1, -1)
         self._released = deque[int]()  # the garbage collector adds to it, in any thread
         self._jobs: dict[int, Future[Any]] = {}
+        self._beats = Counter[int]()  # of each job
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._failure: RunFailed | None = None
@@ -296,10 +297,19 @@ class ShardJob:
     def __init__(self, group: ShardGroup, number: int) -> None:
         self._group = group
         self._number = number
+        self._beats = 0
 
     def poll(self) -> list[Any] | None:
-        """Return the ranks' results, once; None until all have ended. Raises as `call` does."""
-        if not all(self._group.call(_job_is_done, self._number)):
+        """Return the ranks' results, once; None until all have ended. Raises as `call` does.
+
+        It passes the ranks' heartbeats on, and has none of its own: they would hide a rank's hang.
+        """
+        with listening(lambda: None):
+            are_done, beats = zip(*self._group.call(_job_progress, self._number), strict=True)
+        if sum(beats) > self._beats:
+            self._beats = sum(beats)
+            beat()
+        if not all(are_done):
             return None
         results: list[Any] = self._group.call(_job_result, self._number)
         return results
@@ -308,7 +318,6 @@ class ShardJob:
         """Wait until all ranks have ended, and return their results. Raises as `call` does."""
         pause_s = _POLL_S
         while (results := self.poll()) is None:
-            beat()
             self._group._closing.wait(pause_s)
             pause_s = min(2 * pause_s, _POLL_MAX_S)
         return results
@@ -326,7 +335,9 @@ def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> No
 
     def run() -> None:
         try:
-            done.set_result(function(group, *args))
+            with listening(lambda: group._beats.update([number])):
+                result = function(group, *args)
+            done.set_result(result)
         except Exception as error:  # noqa: BLE001  # raised by `ShardJob.poll`
             done.set_exception(error)
 
@@ -334,12 +345,13 @@ def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> No
 
 
 @on_ranks
-def _job_is_done(group: ShardGroup, number: int) -> bool:
-    return group._jobs[number].done()
+def _job_progress(group: ShardGroup, number: int) -> tuple[bool, int]:
+    return group._jobs[number].done(), group._beats[number]
 
 
 @on_ranks
 def _job_result(group: ShardGroup, number: int) -> Any:
+    del group._beats[number]
     return group._jobs.pop(number).result()
 
 

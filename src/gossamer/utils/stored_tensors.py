@@ -9,6 +9,8 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from io import BufferedReader
 from pathlib import Path
 
 import torch
@@ -17,6 +19,7 @@ from torch import Tensor
 
 from gossamer.errors import CheckpointError
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.pieces import PIECE_BYTES
 
 DTYPE_NAMES = {
     torch.float64: "F64",
@@ -37,7 +40,6 @@ DTYPE_NAMES = {
     torch.float8_e5m2: "F8_E5M2",
 }
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
-_PIECE_BYTES = 4 << 20  # read at a time
 
 
 class StoredTensors(Mapping[str, Tensor]):
@@ -47,12 +49,12 @@ class StoredTensors(Mapping[str, Tensor]):
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         try:
             with safe_open(path, framework="numpy"), path.open("rb") as file:  # checks the header
                 header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
                 self._start = file.tell()
-                self._identity = _identity(file.fileno())
+                self._identity = identity_of(file.fileno())
         except (OSError, SafetensorError) as error:
             raise CheckpointError(f"{path} cannot be read: {error}") from None
         header.pop("__metadata__", None)
@@ -70,42 +72,58 @@ class StoredTensors(Mapping[str, Tensor]):
         return name in self._entries
 
     def __getitem__(self, name: str) -> Tensor:
-        shape, dtype = self._form(name)
+        shape, dtype = self.form(name)
         tensor = torch.empty(shape, dtype=dtype, device="cpu")
         self.read_into(name, tensor)
         return tensor
 
-    def _form(self, name: str) -> tuple[torch.Size, torch.dtype]:
+    def form(self, name: str) -> tuple[torch.Size, torch.dtype]:
+        """Return the shape and the type of a stored tensor."""
         entry = self._entries[name]
         return torch.Size(entry["shape"]), _DTYPES[entry["dtype"]]
 
+    def offset(self, name: str) -> int:
+        """Return where a tensor's values begin in the file."""
+        return self._start + int(self._entries[name]["data_offsets"][0])
+
     def fits(self, name: str, target: Tensor) -> bool:
         """Return whether a stored tensor has the shape and the type of `target`."""
-        return self._form(name) == (target.shape, target.dtype)
+        return self.form(name) == (target.shape, target.dtype)
 
     def read_into(self, name: str, target: Tensor) -> None:
         """Overwrite a tensor that `fits`, on any device, a few megabytes at a time."""
         if not target.is_contiguous():
             target.copy_(self[name])
             return
-        flat = target.detach().view(-1)
-        count = _PIECE_BYTES // target.element_size()
-        buffer = torch.empty(min(count, len(flat)), dtype=target.dtype, device="cpu")
+        with self.opened() as file:
+            read_values(file, self.offset(name), target.detach().view(-1))
+
+    @contextmanager
+    def opened(self) -> Iterator[BufferedReader]:
+        """Yield the open file; an `OSError` in the block becomes a `CheckpointError`."""
         try:
-            with self._path.open("rb") as file:
-                if _identity(file.fileno()) != self._identity:
+            with self.path.open("rb") as file:
+                if identity_of(file.fileno()) != self._identity:
                     raise OSError("it has changed while it was read")
-                file.seek(self._start + self._entries[name]["data_offsets"][0])
-                for start in range(0, len(flat), count):
-                    piece = buffer[: len(flat) - start]
-                    if file.readinto(piece.view(torch.uint8).numpy().data) != piece.nbytes:
-                        raise OSError("it ends too early")
-                    flat[start : start + count].copy_(piece)
-                    beat()
+                yield file
         except OSError as error:
-            raise CheckpointError(f"{self._path} cannot be read: {error}") from None
+            raise CheckpointError(f"{self.path} cannot be read: {error}") from None
 
 
-def _identity(descriptor: int) -> tuple[int, int]:
+def read_values(file: BufferedReader, offset: int, flat: Tensor) -> None:
+    """Overwrite a vector on any device with the bytes at `offset`. Raises `OSError`."""
+    count = PIECE_BYTES // flat.element_size()
+    buffer = torch.empty(min(count, len(flat)), dtype=flat.dtype, device="cpu")
+    file.seek(offset)
+    for start in range(0, len(flat), count):
+        piece = buffer[: len(flat) - start]
+        if file.readinto(piece.view(torch.uint8).numpy().data) != piece.nbytes:
+            raise OSError("it ends too early")
+        flat[start : start + count].copy_(piece)
+        beat()
+
+
+def identity_of(descriptor: int) -> tuple[int, int]:
+    """Return the size and the time of an open file, which tell it from others of its name."""
     about = os.fstat(descriptor)
     return about.st_size, about.st_mtime_ns

@@ -23,7 +23,7 @@ from gossamer.errors import TooLate
 from gossamer.membership.protocol import Report
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
-from gossamer.utils import checkpoint_folders, heartbeat
+from gossamer.utils import checkpoint_folders, heartbeat, pieces
 from harnesses.joining import PATIENCE_S, coordinator
 
 NUM_TENSORS = 6
@@ -101,7 +101,7 @@ def test_work_that_advances_may_outlast_the_patience(
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
     monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
-    owner, name = (tensor_file, "raw_bytes") if slow == "save" else (LoneProcess, slow)
+    owner, name = (pieces, "raw_bytes") if slow == "save" else (LoneProcess, slow)
     original = getattr(owner, name)
 
     def piece(*args: Any) -> Any:
@@ -121,7 +121,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 45.0)
-    workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), tensor_file.raw_bytes
+    workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), pieces.raw_bytes
 
     def hanging(tensor: Tensor) -> Tensor:
         if workers.is_slow_worker():
@@ -132,7 +132,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
             until(lambda: workers.losses)
         return raw_bytes(tensor)
 
-    monkeypatch.setattr(tensor_file, "raw_bytes", hanging)
+    monkeypatch.setattr(pieces, "raw_bytes", hanging)
     with pytest.raises(TooLate):
         workers.run()
     (loss,) = workers.losses

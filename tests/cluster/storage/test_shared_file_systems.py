@@ -62,7 +62,7 @@ def test_a_resumed_simulation_keeps_no_file_of_its_checkpoint(tmp_path: Path) ->
 def test_tensors_are_read_in_pieces_as_the_library_has_written_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_tensors, "_PIECE_BYTES", 16)
+    monkeypatch.setattr(stored_tensors, "PIECE_BYTES", 16)
     tensors = {
         "matrix": torch.arange(15.0).reshape(3, 5),
         "halves": torch.arange(11, dtype=torch.bfloat16),

@@ -22,7 +22,6 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
-from gossamer.cluster.export import read_vectors
 from gossamer.cluster.job import Job, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
@@ -31,12 +30,12 @@ from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answe
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.results import read_final, read_summary, write_summary
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import settle, shared_tensors, state_tensors, tensors_by_name
+from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, Standing, Status
 from gossamer.membership.records import Offer
@@ -308,7 +307,7 @@ class WorkerProcess(Process, Worker):
                 if self._saver is not None:
                     await self._saver.close()
         if average is not None:
-            await self._in_thread("loading the final average", self._load_average, average)
+            await self._in_thread("loading the final average", read_final, average, self._replica)
         elif ends_with_average:
             await self._run_as_member(self._average_models())
             await self._settle()
@@ -382,11 +381,6 @@ class WorkerProcess(Process, Worker):
         is_same_run = summary.get("run_id") == self.run_id
         is_same_round = summary.get("rounds_completed") == state.rounds_completed
         return path if is_same_run and is_same_round and path.is_file() else None
-
-    def _load_average(self, path: Path) -> None:
-        tensors = tensors_by_name(self._replica, {}).values()
-        for tensor, values in zip(tensors, read_vectors(path), strict=True):
-            tensor.copy_(values)
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()

@@ -1,9 +1,10 @@
 """The files of a cluster process, on its own disk and at a URL.
 
-`checkpoint` saves and loads states (with `tensor_file`), and `results` writes the final model and
-summary. `journal` and `totals` record the rounds, and `tape` the events for a replay. `remote`
-copies a folder to a URL (with `url_store`). `selection` decides which files make up a run's model,
-and `folder_settings` reads a run's settings back.
+`checkpoint` saves and loads states, with `tensor_file`, `sharded_files` for a site's ranks, and
+`host_copies` to do so during training. `results` writes the final model and summary. `journal` and
+`totals` record the rounds, and `tape` the events for a replay. `remote` copies a folder to a URL
+(with `url_store`). `selection` decides which files make up a run's model, and `folder_settings`
+reads a run's settings back.
 
 It may import `cluster.net`, `cluster.settings`, `cluster.transport`, `runtime` and the layers
 below that.

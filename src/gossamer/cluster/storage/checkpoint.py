@@ -30,7 +30,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.storage.tensor_file import read_into, write_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     S,
@@ -49,6 +49,7 @@ from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
 from gossamer.runtime.state_transfer import check_model
+from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
@@ -352,7 +353,9 @@ class WorkerCheckpoints(Checkpoints):
         check_model(document.get("model", replica.model), replica.model, str(path))
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})  # the saved moments need their room
-        others = _read_into(path, saved, tensors_by_name(replica, state_tensors(blank)))
+        targets = tensors_by_name(replica, state_tensors(blank))
+        others = _new_shards(saved, replica, [name for name in saved if name not in targets])
+        others |= _read_into(path, saved, targets | others)
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
         if replica.optimizer is not None:
@@ -375,7 +378,12 @@ class WorkerCheckpoints(Checkpoints):
         if not rounds:
             return None
         path = self._folder(rounds[-1]) / self.file
-        replica.optimizer.load_state_tensors(below("moments.", StoredTensors(path)), copy=False)
+        saved = StoredTensors(path)
+        names = [name for name in saved if name.startswith("moments.")]
+        shards = _new_shards(saved, replica, names)
+        read_into(saved, shards)
+        moments = {name: shards[name] if name in shards else saved[name] for name in names}
+        replica.optimizer.load_state_tensors(below("moments.", moments), copy=False)
         return rounds[-1]
 
 
@@ -492,6 +500,17 @@ def _read_parts(
         raise CheckpointError(f"{files[0].parent} is of another model")
 
 
+def _new_shards(
+    saved: Mapping[str, Tensor], replica: Replica, names: Sequence[str]
+) -> dict[str, Tensor]:
+    """Return room for saved tensors on the ranks of a site; none for a worker of one process."""
+    if not isinstance(replica.parameters, ShardedTensor) or not isinstance(saved, StoredTensors):
+        return {}
+    forms = {name: saved.form(name) for name in names}
+    new_empty = replica.parameters.new_empty
+    return {name: new_empty(shape, dtype=dtype) for name, (shape, dtype) in forms.items()}
+
+
 def _read_into(
     path: Path, saved: Mapping[str, Tensor], targets: dict[str, Tensor]
 ) -> dict[str, Tensor]:
@@ -500,12 +519,13 @@ def _read_into(
     Raises `CheckpointError` where files are damaged or of another model.
     """
     others: dict[str, Tensor] = {}
+    fitting: dict[str, Tensor] = {}
     for name in saved:
         target = targets.pop(name, None)
         if target is None:
             others[name] = saved[name]
         elif isinstance(saved, StoredTensors) and saved.fits(name, target):
-            saved.read_into(name, target)
+            fitting[name] = target
         else:
             tensor = saved[name]
             if target.shape != tensor.shape or target.dtype != tensor.dtype:
@@ -513,4 +533,6 @@ def _read_into(
             target.copy_(tensor)
     if targets:
         raise CheckpointError(f"{path} has no {', '.join(targets)}")
+    if isinstance(saved, StoredTensors):
+        read_into(saved, fitting)
     return others

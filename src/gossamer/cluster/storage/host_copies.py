@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import socket
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossamer.runtime.memory import free_host_bytes
+from gossamer.sharding import Shard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
 
 _PIECE_VALUES = 1 << 24  # copied at a time, so that copying has heartbeats
@@ -24,23 +28,29 @@ class Shortage(NamedTuple):
 class HostCopies:
     """Copies named tensors to host memory, which is used again for the next copies.
 
-    A tensor that has several names is copied once.
+    A tensor that has several names is copied once. Each rank copies its own part of a sharded one.
     """
 
     def __init__(self) -> None:
         self._buffers: dict[str, Tensor] = {}
 
     def shortage(self, tensors: Mapping[str, Tensor], workers_here: int) -> Shortage | None:
-        """Return what is missing if the copies would take more than half of the free memory.
+        """Return a shortage if the copies would take more than half of a machine's free memory.
 
         The other half is for activations and messages, which are freed between rounds.
         """
-        free = free_host_bytes()
-        if free is None:
-            return None
-        needed = workers_here * sum(tensor.nbytes for tensor in _distinct(tensors).values())
-        free += workers_here * sum(buffer.nbytes for buffer in self._buffers.values())
-        return Shortage(needed, free) if 2 * needed > free else None
+        wanted = _distinct(tensors).values()
+        group = next((t.group for t in wanted if isinstance(t, ShardedTensor)), None)
+        rooms = [_room(None)] if group is None else group.call(_room)
+        machines = [machine for machine, _ in rooms]
+        needed = _bytes_by_machine(wanted, machines)
+        held = _bytes_by_machine(self._buffers.values(), machines)
+        for machine, free in rooms:
+            if free is not None:
+                room = Shortage(workers_here * needed[machine], free + workers_here * held[machine])
+                if 2 * room.needed > room.free:
+                    return room
+        return None
 
     def of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the tensors, which are overwritten by the next call."""
@@ -48,12 +58,18 @@ class HostCopies:
         self._buffers = {
             name: buffer
             for name, buffer in self._buffers.items()
-            if name in distinct and _is_alike(buffer, distinct[name])
+            if name in distinct and _form(buffer) == _form(distinct[name])
         }
+        sharded = []
         for name, tensor in distinct.items():
             if name not in self._buffers:
-                self._buffers[name] = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-            _copy(tensor.detach(), self._buffers[name])
+                self._buffers[name] = _new_buffer(tensor)
+            if isinstance(tensor, ShardedTensor):
+                sharded.append((tensor, self._buffers[name]))
+            else:
+                _copy(tensor.detach(), self._buffers[name])
+        if sharded:
+            sharded[0][0].group.start(_copy_shards, sharded).result()
         copies = {id(tensor): self._buffers[name] for name, tensor in distinct.items()}
         return {name: copies[id(tensor)] for name, tensor in tensors.items()}
 
@@ -69,14 +85,53 @@ def _distinct(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return dict({id(tensor): (name, tensor) for name, tensor in tensors.items()}.values())
 
 
-def _is_alike(buffer: Tensor, tensor: Tensor) -> bool:
-    return buffer.shape == tensor.shape and buffer.dtype == tensor.dtype
+def _bytes_by_machine(tensors: Collection[Tensor], machines: Sequence[str]) -> Counter[str]:
+    """Return the bytes of these tensors on each machine, given the machine of each rank."""
+    sizes = Counter[str]()
+    for tensor in tensors:
+        if isinstance(tensor, ShardedTensor):
+            placement = tensor.placement
+            for rank, machine in enumerate(machines):
+                sizes[machine] += placement.local_numel(rank) * tensor.element_size()
+        else:
+            sizes[machines[0]] += tensor.nbytes
+    return sizes
+
+
+def _form(tensor: Tensor) -> tuple[object, ...]:
+    placement = tensor.placement if isinstance(tensor, ShardedTensor) else None
+    return tensor.shape, tensor.dtype, placement
+
+
+def _new_buffer(like: Tensor) -> Tensor:
+    if isinstance(like, ShardedTensor):
+        return call(like.group, _new_shard, like).view(like.shape)
+    return torch.empty(like.shape, dtype=like.dtype, device="cpu")
 
 
 def _copy(source: Tensor, target: Tensor) -> None:
     if source.numel() <= _PIECE_VALUES or not source.is_contiguous():
         target.copy_(source)
         return
-    pieces = (tensor.view(-1).split(_PIECE_VALUES) for tensor in (source, target))
+    pieces = (torch.split(tensor.view(-1), _PIECE_VALUES) for tensor in (source, target))
     for values, copy in zip(*pieces, strict=True):
         copy.copy_(values)
+        beat()
+
+
+@on_ranks
+def _room(group: ShardGroup | None) -> tuple[str, int | None]:
+    """Return this process's machine, and the bytes that are free there."""
+    return socket.gethostname(), free_host_bytes()
+
+
+@on_ranks
+def _new_shard(group: ShardGroup, like: Shard) -> Shard:
+    return Shard(like.placement, torch.empty_like(like.local, device="cpu"))
+
+
+@on_ranks
+def _copy_shards(group: ShardGroup, pairs: Sequence[tuple[Shard, Shard]]) -> None:
+    for source, target in pairs:
+        _copy(source.local.detach(), target.local)
+        beat()

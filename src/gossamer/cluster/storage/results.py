@@ -7,11 +7,14 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.storage.tensor_file import read_into, write_tensors
+from gossamer.comm.state import tensors_by_name
+from gossamer.errors import CheckpointError
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.files import to_json, write_atomically
 from gossamer.utils.run_files import FINAL, SUMMARY
+from gossamer.utils.stored_tensors import StoredTensors
 
 
 def write_summary(root: Path, summary: dict[str, Any]) -> None:
@@ -51,14 +54,17 @@ def write_final(root: Path, replica: Replica) -> None:
     root.mkdir(parents=True, exist_ok=True)
     path = root / FINAL
     target = root / ".final.partial"
-    tensors = {
-        "parameters": replica.parameters,
-        "buffers": replica.buffers,
-        "counters": replica.counters,
-    }
     try:
-        write_tensors(target, tensors)
+        write_tensors(target, tensors_by_name(replica, {}))
         target.rename(path)
     except OSError as error:
         target.unlink(missing_ok=True)
         raise OSError(f"cannot write {path}: {error}") from None
+
+
+def read_final(path: Path, replica: Replica) -> None:
+    """Load a file of `write_final` into a replica. Raises `CheckpointError`."""
+    stored, targets = StoredTensors(path), tensors_by_name(replica, {})
+    if not all(name in stored and stored.fits(name, own) for name, own in targets.items()):
+        raise CheckpointError(f"{path} is of another model")
+    read_into(stored, targets)

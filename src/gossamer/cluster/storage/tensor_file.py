@@ -1,7 +1,7 @@
 """Tensors on disk in the safetensors format, written straight from their memory.
 
 The library's own writer builds the whole file in memory first; a worker with a model that fills its
-host's memory has no room for that.
+host's memory has no room for that. Sharded tensors are written and read by their ranks.
 """
 
 from __future__ import annotations
@@ -9,22 +9,27 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+import uuid
 import weakref
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from gossamer.cluster.storage.sharded_files import UNSYNCED_BYTES_MAX, read_shards, write_shards
+from gossamer.errors import RunFailed
+from gossamer.sharding import Placement, Shard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.sharding.crc import PartialCrc
+from gossamer.utils.pieces import host_pieces
 from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
 from gossamer.utils.tensors import raw_bytes
 
 _ALIGNMENT = 8
-_PIECE_BYTES = 4 << 20  # written at a time
-_UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
 
 CLOSES = ThreadPoolExecutor(1, thread_name_prefix="closes-files")
 """The thread that closes large unlinked files, which is slow: the system frees them meanwhile."""
@@ -57,36 +62,64 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> int:
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
     text = len(text).to_bytes(8, "little") + text
-    checksum = zlib.crc32(text)
+    num_bytes = len(text) + offset
+    crc, sharded = PartialCrc(), []
+    crc.add(0, text)
     with path.open("wb") as file:
         file.write(text)
-        synced = 0
+        unsynced = 0
         for _, tensor in ordered:
-            for piece in _pieces(tensor):
-                file.write(piece)
-                checksum = zlib.crc32(piece, checksum)
-                if file.tell() - synced >= _UNSYNCED_BYTES_MAX:
+            if isinstance(tensor, ShardedTensor):
+                sharded.append((file.tell(), tensor))
+                file.seek(tensor.nbytes, os.SEEK_CUR)
+                continue
+            for piece in host_pieces(tensor):
+                crc.add(file.tell(), piece)
+                unsynced += file.write(piece)
+                if unsynced >= UNSYNCED_BYTES_MAX:
                     file.flush()
                     os.fsync(file.fileno())
-                    synced = file.tell()
+                    unsynced = 0
+        if sharded:
+            file.truncate(num_bytes)
         file.flush()
         os.fsync(file.fileno())
-    return checksum
+    return crc.of_whole(num_bytes) ^ (write_shards(path, sharded) if sharded else 0)
 
 
-def _pieces(tensor: Tensor) -> Iterator[memoryview]:
-    """Yield a tensor's bytes in host memory, piece by piece, so that writing has heartbeats."""
-    raw = raw_bytes(tensor)
-    for start in range(0, raw.numel(), _PIECE_BYTES):
-        yield raw[start : start + _PIECE_BYTES].cpu().numpy().data
+def read_into(stored: StoredTensors, targets: Mapping[str, Tensor]) -> None:
+    """Overwrite plain or sharded tensors with the stored ones of their names, which they must fit.
+
+    Raises `CheckpointError`.
+    """
+    sharded = []
+    for name in sorted(targets, key=stored.offset):
+        if isinstance(target := targets[name], ShardedTensor):
+            sharded.append((stored.offset(name), target))
+        else:
+            stored.read_into(name, target)
+    if sharded:
+        with stored.opened():
+            read_shards(stored.path, sharded)
 
 
 def _close(handle: int) -> None:
     CLOSES.submit(os.close, handle)
 
 
+class _Entry(NamedTuple):
+    """A tensor in `TemporaryTensors`; `position` is its offset, or its index on the ranks."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    position: int
+    placement: Placement | None = None
+
+
 class TemporaryTensors:
     """Tensors in a temporary file without a name, which is deleted with this object.
+
+    Each rank keeps its part of sharded tensors in such a file of its own.
 
     Args:
         folder: for the file; created if it is missing.
@@ -100,29 +133,79 @@ class TemporaryTensors:
         self._handle, name = tempfile.mkstemp(".partial", ".aside-", folder)
         weakref.finalize(self, _close, self._handle).atexit = False
         Path(name).unlink()
-        self._entries: list[tuple[torch.Size, torch.dtype, int]] = []  # shape, dtype, offset
-        with open(self._handle, "wb", closefd=False) as file:
-            for make in tensors:
-                tensor = make()
-                self._entries.append((tensor.shape, tensor.dtype, file.tell()))
-                file.writelines(_pieces(tensor))
+        self._folder = str(folder.absolute())
+        self._name = uuid.uuid4().hex  # of the ranks' files, in `ShardGroup.kept`
+        self._group: ShardGroup | None = None
+        self._entries: list[_Entry] = []
+        for make in tensors:
+            self.append(make())
+
+    def append(self, tensor: Tensor) -> None:
+        """Write another tensor. Raises `OSError`."""
+        if not isinstance(tensor, ShardedTensor):
+            with open(self._handle, "ab", closefd=False) as file:
+                self._entries.append(_Entry(tensor.shape, tensor.dtype, file.tell()))
+                file.writelines(host_pieces(tensor))
+            return
+        if self._group is None:
+            self._group = tensor.group
+            weakref.finalize(self, _release, self._group, self._name).atexit = False
+        index, *_ = self._group.call(_append_own, self._name, self._folder, tensor)
+        self._entries.append(_Entry(tensor.shape, tensor.dtype, index, tensor.placement))
+
+    def __len__(self) -> int:
+        return len(self._entries)
 
     def reads(self) -> list[Callable[[], Tensor]]:
         """Return a function for each tensor, which reads it."""
-        return [partial(self.read, index) for index in range(len(self._entries))]
+        return [partial(self.read, index) for index in range(len(self))]
 
     def read(self, index: int) -> Tensor:
-        """Return a tensor in newly allocated memory. Raises `OSError`."""
-        shape, dtype, offset = self._entries[index]
+        """Return a tensor in newly allocated host memory. Raises `OSError`."""
+        shape, dtype, position, placement = self._entries[index]
+        if placement is not None:
+            assert self._group is not None
+            return call(self._group, _read_own, self._name, position, placement).view(shape)
         tensor = torch.empty(shape, dtype=dtype, device="cpu")
         memory = raw_bytes(tensor).numpy().data
         while memory:
-            count = os.preadv(self._handle, [memory], offset)
+            count = os.preadv(self._handle, [memory], position)
             if count == 0:
                 raise OSError("a temporary file of tensors has been truncated")
             memory = memory[count:]
-            offset = offset + count
+            position += count
         return tensor
+
+
+def _release(group: ShardGroup, name: str) -> None:
+    """Have the ranks delete their files; in another thread, as this one may be within a call."""
+
+    def release() -> None:
+        with suppress(RunFailed):  # the site has ended, and its files with it
+            group.call(_forget, name)
+
+    CLOSES.submit(release)
+
+
+@on_ranks
+def _append_own(group: ShardGroup, name: str, folder: str, shard: Shard) -> int:
+    """Write a rank's part, in the folder if its machine has that, and return its index."""
+    if name not in group.kept:
+        own = Path(folder if Path(folder).is_dir() else tempfile.gettempdir())
+        group.kept[name] = TemporaryTensors(own, ())
+    file: TemporaryTensors = group.kept[name]
+    file.append(shard.local)
+    return len(file) - 1
+
+
+@on_ranks
+def _read_own(group: ShardGroup, name: str, index: int, placement: Placement) -> Shard:
+    return Shard(placement, group.kept[name].read(index))
+
+
+@on_ranks
+def _forget(group: ShardGroup, name: str) -> None:
+    group.kept.pop(name, None)
 
 
 def read_tensors(path: Path) -> Iterator[tuple[str, Tensor]]:

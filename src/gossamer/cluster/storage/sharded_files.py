@@ -1,0 +1,163 @@
+"""Sharded tensors in files: each rank of a site writes and reads its own ranges of one file.
+
+The file is the same as that of a single process, so any number of ranks can read it. The ranges of
+a rank that does not see the file pass through the site's first process, a few megabytes at a time.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, reduce
+from operator import xor
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from gossamer.sharding import Shard, ShardedTensor, ShardGroup, gathered, on_ranks
+from gossamer.sharding.crc import PartialCrc, own_pieces
+from gossamer.utils.pieces import PIECE_BYTES
+from gossamer.utils.stored_tensors import identity_of, read_values
+from gossamer.utils.tensors import raw_bytes
+
+Located = Sequence[tuple[int, ShardedTensor]]
+"""Tensors with their offsets in a file, ascending."""
+
+UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
+_NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
+_log = logging.getLogger(__name__)
+
+
+def write_shards(path: Path, tensors: Located) -> int:
+    """Write tensors to a file that has its final size, and wait until the disk has them.
+
+    Returns their share of the file's CRC-32; see `PartialCrc`. Raises `OSError`.
+    """
+    group, name = tensors[0][1].group, str(path.absolute())
+    blind = _blind_ranks(group, name, "r+b")
+    shares = group.start(_write_own, name, tensors, blind).result()
+    if blind:
+        relayed = _relayed_pieces(tensors, blind)
+        pieces = ((at, raw_bytes(gathered(piece)).numpy().data) for at, piece in relayed)
+        shares.append(_write_pieces(name, pieces))
+    return int(reduce(xor, shares))
+
+
+def read_shards(path: Path, tensors: Located) -> None:
+    """Overwrite tensors with the values in a file. Raises `OSError`."""
+    group, name = tensors[0][1].group, str(path.absolute())
+    blind = _blind_ranks(group, name, "rb")
+    group.start(_read_own, name, tensors, blind).result()
+    with path.open("rb") as file:
+        for offset, piece in _relayed_pieces(tensors, blind):
+            values = torch.empty(piece.shape, dtype=piece.dtype, device="cpu")
+            read_values(file, offset, values)
+            piece.copy_(values)
+
+
+def _blind_ranks(group: ShardGroup, name: str, mode: str) -> list[int]:
+    """Return the ranks that cannot open the file, or find another one under its name."""
+    with Path(name).open(mode) as file:
+        identity = identity_of(file.fileno())
+    seen = group.start(_identity, name, mode).result()
+    blind = tuple(rank for rank, theirs in enumerate(seen) if theirs != list(identity))
+    if blind:
+        _warn_of_relay(blind)
+    return list(blind)
+
+
+@cache  # once
+def _warn_of_relay(ranks: tuple[int, ...]) -> None:
+    _log.warning(
+        "rank %s of this site cannot open the files in its folder, so the first process writes and "
+        "reads those parts; on a file system that all ranks share, saving and loading are faster",
+        ", ".join(map(str, ranks)),
+    )
+
+
+def _relayed_pieces(tensors: Located, ranks: Sequence[int]) -> Iterator[tuple[int, Tensor]]:
+    """Yield short views of all that these ranks hold, with their offsets in the file, ascending."""
+    for offset, tensor in tensors:
+        flat, size = tensor.view(-1), tensor.element_size()
+        runs = [whole for rank in ranks for whole, _ in tensor.placement.runs(rank)]
+        for run in sorted(runs, key=lambda run: run.start):
+            count = PIECE_BYTES // size
+            for start in range(run.start, run.stop, count):
+                yield offset + start * size, flat[start : min(start + count, run.stop)]
+
+
+def _write_pieces(name: str, pieces: Iterable[tuple[int, memoryview]]) -> int:
+    """Write pieces at their offsets, and return their share of the file's CRC-32."""
+    crc, unsynced = PartialCrc(), 0
+    with Path(name).open("r+b") as file:
+        for offset, piece in pieces:
+            with _locked(file.fileno(), offset, len(piece)):
+                file.seek(offset)
+                file.write(piece)
+                file.flush()
+            crc.add(offset, piece)
+            unsynced += len(piece)
+            if unsynced >= UNSYNCED_BYTES_MAX:
+                os.fsync(file.fileno())
+                unsynced = 0
+        os.fsync(file.fileno())
+        return crc.of_whole(os.fstat(file.fileno()).st_size)
+
+
+@contextmanager
+def _locked(descriptor: int, offset: int, num_bytes: int) -> Iterator[None]:
+    """Lock a range of a file. Without that, NFS writes whole pages, over another rank's bytes."""
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX, num_bytes, offset)
+    except OSError as error:
+        if error.errno not in _NO_LOCKS:
+            raise
+        yield
+        return
+    try:
+        yield
+    finally:
+        fcntl.lockf(descriptor, fcntl.LOCK_UN, num_bytes, offset)
+
+
+# -------------------------------------------------------------------------------- on the ranks
+
+
+@on_ranks
+def _identity(group: ShardGroup, name: str, mode: str) -> list[int] | None:
+    try:
+        with Path(name).open(mode) as file:
+            return list(identity_of(file.fileno()))
+    except OSError:
+        return None
+
+
+@on_ranks
+def _write_own(
+    group: ShardGroup, name: str, shards: Sequence[tuple[int, Shard]], blind: Sequence[int]
+) -> int:
+    if group.rank in blind:
+        return 0
+    pieces = (
+        (offset + within, piece)
+        for offset, shard in shards
+        for within, piece in own_pieces(shard, group.rank)
+    )
+    return _write_pieces(name, pieces)
+
+
+@on_ranks
+def _read_own(
+    group: ShardGroup, name: str, shards: Sequence[tuple[int, Shard]], blind: Sequence[int]
+) -> None:
+    if group.rank in blind:
+        return
+    with Path(name).open("rb") as file:
+        for offset, (placement, local) in shards:
+            for whole, own in placement.runs(group.rank):
+                read_values(file, offset + whole.start * local.element_size(), local[own])
