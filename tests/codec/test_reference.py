@@ -133,3 +133,28 @@ def test_topk_of_long_vectors_is_that_of_a_stable_sort(share: float) -> None:
         kept = np.sort(np.argsort(-values.abs().numpy(), kind="stable")[:count])
         wanted = kept.astype(np.int32).tobytes() + values.numpy()[kept].tobytes()
         assert raw(codec.encode(values)) == wanted
+
+
+@pytest.mark.parametrize("name", [*KINDS, "fp32", "bf16", "fp16", "topk:0.1"])
+def test_the_bound_on_decoded_values_holds_for_any_bytes(name: str) -> None:
+    codec, values = codec_of(name), gaussian(2100)
+    out = torch.empty_like(values)
+    payload = codec.encode(values)
+    assert codec.largest_decoded(payload, 2100) <= 1.3 * float(values.abs().max())
+    generator = torch.Generator().manual_seed(0)
+    start = len(payload) // 2 if name.startswith("topk") else 0  # its indices stay
+    num_spoilt = 0
+    for trial in range(100):
+        spoilt = payload.clone()
+        spoilt[start : start + 4].random_(0, 256, generator=generator)
+        if trial % 2:
+            spoilt[start : start + 4].bitwise_or_(0x7D)  # exponents at the end of their range
+            spoilt[start + 2] |= 0x80
+        codec.decode(spoilt, out)
+        bound = codec.largest_decoded(spoilt, 2100)
+        if bool(out.isfinite().all()):
+            assert not float(out.abs().max()) > bound
+        else:
+            num_spoilt += 1
+            assert not bound <= torch.finfo(torch.float32).max
+    assert num_spoilt

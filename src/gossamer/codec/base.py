@@ -43,21 +43,37 @@ class Codec(Protocol):
         Raises `EncodingError` where the payload has another size than one of n values has.
         """
 
+    def largest_decoded(self, payload: Tensor, numel: int) -> float:
+        """Return a bound on the magnitudes that a payload decodes to, without decoding it.
+
+        It is not finite if one of them may not be. Raises as `decode` does.
+        """
+
     def error_bound(self, values: Tensor) -> Tensor:
         """Return the largest possible error of each of `values` [n] after decoding."""
 
 
-def check_encodable(values: Tensor, codec: Codec, largest: float) -> None:
-    """Raise `EncodingError` unless `values` are a flat vector of finite numbers up to `largest`."""
+def check_flat(values: Tensor, codec: Codec) -> None:
+    """Raise `EncodingError` unless `values` are a flat vector of floats."""
     if values.ndim != 1 or not values.is_floating_point():
         raise EncodingError(
             f"{codec.name}: a flat vector of floats is encoded; got {values.dtype} of shape "
             f"{tuple(values.shape)}"
         )
+
+
+def largest_of(values: Tensor) -> float:
+    """Return the largest magnitude of `values`: NaN if one is, and 0 if there are none."""
     if values.is_meta or values.numel() == 0:
-        return
-    low, high = values.aminmax()  # NaN where one is
-    extreme = float(torch.maximum(-low, high))
+        return 0.0
+    low, high = values.aminmax()
+    return float(torch.maximum(-low, high))
+
+
+def check_encodable(values: Tensor, codec: Codec, largest: float) -> None:
+    """Raise `EncodingError` unless `values` are a flat vector of finite numbers up to `largest`."""
+    check_flat(values, codec)
+    extreme = largest_of(values)
     if not extreme <= largest:
         what = "not finite" if extreme - extreme != 0 else f"of magnitude {extreme:g}"
         raise EncodingError(f"{codec.name}: holds numbers up to {largest:g}; one is {what}")

@@ -3,9 +3,9 @@
 A payload is all scales, then all codes; within a byte the first value has the lowest bits. Each
 block is scaled by its largest magnitude, so that one outlier costs precision in its block only.
 
-On the CPU a long vector is worked on in pieces that stay in the cache, so that it passes through
-main memory once and not for each operation. Comparisons, `where` and indexing are kept away from
-single values: PyTorch takes several times as long for them as for arithmetic.
+On the CPU a long vector is worked on in pieces that stay in the cache, so that it does not pass
+through main memory for each operation. Comparisons, `where` and indexing are kept away from single
+values: PyTorch takes several times as long for them as for arithmetic.
 """
 
 from __future__ import annotations
@@ -19,7 +19,17 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from gossamer.codec.base import LARGEST, SMALLEST, check_encodable, check_payload, from_bytes
+from gossamer.codec.base import (
+    LARGEST,
+    SMALLEST,
+    check_encodable,
+    check_flat,
+    check_payload,
+    from_bytes,
+    largest_of,
+)
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.tensors import as_one_call
 
 _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 _PIECE = 1 << 17  # values: large enough to hide the cost of a call, small enough for the L2 cache
@@ -45,9 +55,13 @@ class BlockCodec:
     def scales_of(self, largest: Tensor) -> Tensor:
         """Return fp32 scales for blocks with these largest magnitudes, exact in `scale_dtype`."""
 
+    def divisors_of(self, scales: Tensor) -> Tensor:
+        """Return what `codes_of` divides the values of blocks with these scales by."""
+        return scales
+
     @abstractmethod
-    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
-        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `scales` [blocks, 1].
+    def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
+        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `divisors` [blocks, 1].
 
         `work` is contiguous scratch memory with the shape and type of `rows`.
         """
@@ -61,43 +75,70 @@ class BlockCodec:
         num_blocks = -(-numel // self.block)
         return num_blocks * self.scale_dtype.itemsize + -(-numel * self.bits // 8)
 
+    @as_one_call
     def encode(self, values: Tensor) -> Tensor:
         """See `Codec`."""
         values = values.detach()
-        check_encodable(values, self, LARGEST)
+        check_flat(values, self)
         numel = values.numel()
         payload = values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
         if values.is_meta or numel == 0:
             return payload
-        split = -(-numel // self.block) * self.scale_dtype.itemsize
-        all_scales = payload[:split].view(self.scale_dtype)
-        for piece, scales, codes in self._pieces(values, all_scales, payload[split:]):
+        stored, packed = self._sections(payload, numel)
+        largest = values.new_empty((-(-numel // self.block), 1), dtype=torch.float32)
+        work = None
+        for piece, of_piece, _ in self._pieces(values, largest, packed):
             rows = self._rows(piece)
-            work = rows.abs()
-            exact = self.scales_of(work.amax(dim=1, keepdim=True))
-            scales.copy_(exact.view(-1))
-            packed = _packed(self.codes_of(rows, exact, work).view(-1), self.bits)
-            codes.copy_(packed[: codes.numel()])
+            work = _like(rows, work)
+            torch.amax(torch.abs(rows, out=work), dim=1, keepdim=True, out=of_piece)
+        if not float(largest.max()) < LARGEST:  # NaN where one is
+            check_encodable(values, self, LARGEST)
+        scales = self.scales_of(largest)
+        stored.view(self.scale_dtype).copy_(scales.view(-1))
+        for piece, divisors, codes in self._pieces(values, self.divisors_of(scales), packed):
+            rows = self._rows(piece)
+            work = _like(rows, work)
+            of_rows = _packed(self.codes_of(rows, divisors, work).view(-1), self.bits)
+            codes.copy_(of_rows[: codes.numel()])
         return payload
 
+    @as_one_call
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`."""
         numel = out.numel()
         check_payload(payload, numel, self)
         if out.is_meta or numel == 0:
             return
-        split = -(-numel // self.block) * self.scale_dtype.itemsize
-        all_scales = from_bytes(payload[:split], self.scale_dtype).float()
-        for piece, scales, codes in self._pieces(out, all_scales, payload[split:]):
-            decoded = self._levels_of(codes)[: piece.numel()]
-            num_whole, rest = divmod(piece.numel(), self.block)
-            if num_whole:
-                decoded[: num_whole * self.block].view(-1, self.block).mul_(
-                    scales[:num_whole, None]
-                )
+        stored, packed = self._sections(payload, numel)
+        all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
+        is_direct = out.dtype is torch.float32 and out.is_contiguous()
+        for piece, scales, codes in self._pieces(out, all_scales, packed):
+            size = piece.numel()
+            decoded = piece if is_direct else piece.new_empty(size, dtype=torch.float32)
+            decoded.copy_(self._levels_of(codes)[:size])
+            num_whole, rest = divmod(size, self.block)
             if rest:
                 decoded[-rest:].mul_(scales[-1])
-            piece.copy_(decoded)
+                decoded[:-rest].view(num_whole, self.block).mul_(scales[:-1])
+            else:
+                decoded.view(num_whole, self.block).mul_(scales)
+            if not is_direct:
+                piece.copy_(decoded)
+
+    def largest_decoded(self, payload: Tensor, numel: int) -> float:
+        """See `Codec`."""
+        check_payload(payload, numel, self)
+        stored, _ = self._sections(payload, numel)
+        return largest_of(from_bytes(stored, self.scale_dtype)) * self._largest_level
+
+    @cached_property
+    def _largest_level(self) -> float:
+        return largest_of(self.levels())
+
+    def _sections(self, payload: Tensor, numel: int) -> tuple[Tensor, Tensor]:
+        """Return the bytes of a payload's scales, and those of its codes."""
+        split = -(-numel // self.block) * self.scale_dtype.itemsize
+        return payload[:split], payload[split:]
 
     def _pieces(
         self, values: Tensor, scales: Tensor, codes: Tensor
@@ -110,17 +151,14 @@ class BlockCodec:
             yield values, scales, codes
             return
         step = max(1, _PIECE // self.block)
-        block_bytes = self.block * self.bits // 8
-        for first in range(0, scales.numel(), step):
-            end = first + step
-            yield (
-                values[first * self.block : end * self.block],
-                scales[first:end],
-                codes[first * block_bytes : end * block_bytes],
-            )
+        size = step * self.block
+        parts = values.split(size), scales.split(step), codes.split(size * self.bits // 8)
+        for piece in zip(*parts, strict=True):
+            yield piece
+            beat()
 
     def _levels_of(self, packed: Tensor) -> Tensor:
-        """Return the level of each code in these bytes, as a new flat fp32 tensor."""
+        """Return the level of each code in these bytes; flat, of any type that holds them."""
         table = self._levels_by_byte.to(packed.device)
         return table.index_select(0, packed.int()).view(torch.float32).view(-1)
 
@@ -172,8 +210,11 @@ class IntegerCodec(BlockCodec):
         # A bf16 is the upper half of an fp32: any bit in the lower half carries into it.
         return bits.add_(0xFFFF).bitwise_and_(~0xFFFF).view(torch.float32)
 
-    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
-        units = torch.div(rows, torch.where(scales > 0, scales, math.inf), out=work)
+    def divisors_of(self, scales: Tensor) -> Tensor:
+        return torch.where(scales > 0, scales, math.inf)
+
+    def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
+        units = torch.div(rows, divisors, out=work)
         if self._has_zero:  # two's complement, in the lowest bits
             # Scales are rounded up, so no value rounds to more than the largest level.
             nearest = units.round_().to(torch.int8).view(torch.uint8)
@@ -183,7 +224,14 @@ class IntegerCodec(BlockCodec):
         return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8
 
     def _levels_of(self, packed: Tensor) -> Tensor:
-        return packed.view(torch.int8).float() if self.bits == 8 else super()._levels_of(packed)
+        if not self._has_zero:
+            return super()._levels_of(packed)
+        if self.bits == 8:
+            return packed.view(torch.int8)
+        # A byte 0xHL becomes the int16 0xH0L0, and a shift of both its bytes extends their signs.
+        pairs = packed.to(torch.int16)
+        pairs.add_(pairs & 0xF0, alpha=15).mul_(16)
+        return pairs.view(torch.int8).bitwise_right_shift_(4)
 
     def levels(self) -> Tensor:
         codes = torch.arange(1 << self.bits, device="cpu")
@@ -209,16 +257,16 @@ class E3M0Codec(BlockCodec):
     def scales_of(self, largest: Tensor) -> Tensor:
         return largest
 
-    def codes_of(self, rows: Tensor, scales: Tensor, work: Tensor) -> Tensor:
+    def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
         # The middles between levels are 2^-7, then 1.5 * 2^-6 .. 1.5 * 2^-1, and a tie goes down.
         # So exponent and first mantissa bit decide, once the 22 bits below them are rounded up.
         # They count half octaves: 240 up to 2^-7, 241 .. 243 for level 1, then two for each level.
-        bits = torch.div(rows, scales, out=work).view(torch.int32)
+        bits = torch.div(rows, divisors, out=work).view(torch.int32)
         bits.add_((1 << 22) - 1).bitwise_right_shift_(22)
         halves = bits.to(torch.uint8).clamp_(min=240).sub_(240)
         codes = torch.maximum(halves >> 1, halves.clamp_(max=1))
         signs = bits.bitwise_right_shift_(6).to(torch.uint8).bitwise_and_(8)
-        return codes.bitwise_or_(signs).mul_(scales > 0)  # a block of zeros has divided 0 by 0
+        return codes.bitwise_or_(signs).mul_(divisors > 0)  # a block of zeros has divided 0 by 0
 
     def levels(self) -> Tensor:
         positive = torch.cat(
@@ -228,6 +276,13 @@ class E3M0Codec(BlockCodec):
 
     def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
         return torch.maximum(rows.abs() / 3, scales * 2.0**-7)
+
+
+def _like(rows: Tensor, before: Tensor | None) -> Tensor:
+    """Return scratch memory like `rows`: that of the piece before, which is in the cache."""
+    if before is not None and before.shape == rows.shape:
+        return before
+    return rows.new_empty(rows.shape)
 
 
 def _packed(codes: Tensor, bits: int) -> Tensor:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.codec.base import as_bytes, check_encodable, check_payload, from_bytes
+from gossamer.codec.base import as_bytes, check_encodable, check_payload, from_bytes, largest_of
 
 _UNIT_ROUNDOFF = {torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8, torch.float16: 2.0**-11}
 _TINY = {torch.float32: 2.0**-150, torch.bfloat16: 2.0**-134, torch.float16: 2.0**-25}
@@ -39,8 +39,16 @@ class FloatCodec:
         check_payload(payload, out.numel(), self)
         if out.is_meta:
             return
+        out.copy_(self._numbers(payload))
+
+    def largest_decoded(self, payload: Tensor, numel: int) -> float:
+        """See `Codec`."""
+        check_payload(payload, numel, self)
+        return largest_of(self._numbers(payload))
+
+    def _numbers(self, payload: Tensor) -> Tensor:
         is_aligned = payload.stride() == (1,) and not payload.storage_offset()  # needs no copy
-        out.copy_(payload.view(self.dtype) if is_aligned else from_bytes(payload, self.dtype))
+        return payload.view(self.dtype) if is_aligned else from_bytes(payload, self.dtype)
 
     def error_bound(self, values: Tensor) -> Tensor:
         """Return the rounding error: 2^-24, 2^-8 or 2^-11 of the value; 0 for fp32 of fp32."""

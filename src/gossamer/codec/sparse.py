@@ -5,11 +5,21 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.codec.base import LARGEST, as_bytes, check_encodable, check_payload, from_bytes
+from gossamer.codec.base import (
+    LARGEST,
+    as_bytes,
+    check_encodable,
+    check_payload,
+    from_bytes,
+    largest_of,
+)
 from gossamer.errors import EncodingError
+from gossamer.training.layout import blocks_of
+from gossamer.utils.tensors import as_one_call
 
 _INT32_MAX = 2**31 - 1
 _SAMPLE = 1 << 14  # values from which the smallest kept magnitude of a long vector is estimated
@@ -48,26 +58,26 @@ class TopKCodec:
         numel = values.numel()
         if values.is_meta or numel == 0:
             return values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
-        indices = self._indices(values.abs())
+        indices = self._indices(values.detach())
         kept = values[indices].to(torch.float32)
         return torch.cat([as_bytes(indices.to(self.index_dtype(numel))), as_bytes(kept)])
 
-    def _indices(self, magnitudes: Tensor) -> Tensor:
+    def _indices(self, values: Tensor) -> Tensor:
         """Return the indices that are kept, ascending.
 
         Selection is slow, so a sample of a long vector first gives a floor that about twice as
         many values exceed as are kept. The result does not depend on it: if too few do, all
         values are searched.
         """
-        numel = magnitudes.numel()
+        numel = values.numel()
         count = self.num_kept(numel)
         if numel >= 8 * _SAMPLE and self.share <= 0.25:
-            sample = magnitudes[:: numel // _SAMPLE | 1]  # odd, so as to meet all columns
+            sample = values[:: numel // _SAMPLE | 1].abs()  # odd, so as to meet all columns
             floor = _kth_largest(sample, 2 * self.num_kept(sample.numel()) + 8)
-            candidates = torch.nonzero(magnitudes > floor).reshape(-1)
+            candidates = _indices_above(values, floor)
             if candidates.numel() >= count:
-                return candidates[_largest(magnitudes[candidates], count)]
-        return _largest(magnitudes, count)
+                return candidates[_largest(values[candidates].abs_(), count)]
+        return _largest(values.abs(), count)
 
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`. Indices that are not ascending, or too large, raise `EncodingError`."""
@@ -78,6 +88,15 @@ class TopKCodec:
         indices = self.checked_indices(payload[:split], out.numel())
         out.zero_()
         out[indices] = from_bytes(payload[split:], torch.float32).to(out.dtype)
+
+    def largest_decoded(self, payload: Tensor, numel: int) -> float:
+        """See `Codec`."""
+        check_payload(payload, numel, self)
+        if numel == 0:
+            return 0.0
+        split = self.num_kept(numel) * self.index_dtype(numel).itemsize
+        self.checked_indices(payload[:split], numel)
+        return largest_of(from_bytes(payload[split:], torch.float32))
 
     def checked_indices(self, section: Tensor, numel: int) -> Tensor:
         """Return the indices at the beginning of a payload of `numel` values; see `decode`."""
@@ -93,11 +112,29 @@ class TopKCodec:
             return torch.zeros_like(values)
         magnitudes = values.abs()
         is_kept = torch.zeros_like(values, dtype=torch.bool)
-        is_kept[self._indices(magnitudes)] = True
+        is_kept[self._indices(values.detach())] = True
         rounded = torch.zeros_like(values)
         if values.dtype is torch.float64:
             rounded = (magnitudes * 2.0**-24).clamp_min(2.0**-150)
         return torch.where(is_kept, rounded, magnitudes)
+
+
+def _is_for_numpy(values: Tensor) -> bool:
+    """Return whether NumPy can read them: it compares and selects several times as fast."""
+    return type(values) is Tensor and values.is_cpu and values.dtype is not torch.bfloat16
+
+
+@as_one_call
+def _indices_above(values: Tensor, floor: Tensor) -> Tensor:
+    """Return the ascending indices of the magnitudes above `floor`."""
+    if not _is_for_numpy(values):
+        return torch.nonzero(values.abs() > floor).reshape(-1)
+    found = []
+    start = 0
+    for (block,) in blocks_of(values):
+        found.append(np.flatnonzero(np.abs(block.numpy()) > floor.numpy()) + start)
+        start += block.numel()
+    return torch.from_numpy(np.concatenate(found))
 
 
 def _largest(magnitudes: Tensor, count: int) -> Tensor:
@@ -110,4 +147,7 @@ def _largest(magnitudes: Tensor, count: int) -> Tensor:
 
 
 def _kth_largest(magnitudes: Tensor, k: int) -> Tensor:
-    return magnitudes.kthvalue(magnitudes.numel() - k + 1).values
+    position = magnitudes.numel() - k
+    if _is_for_numpy(magnitudes):
+        return torch.from_numpy(np.partition(magnitudes.numpy(), position))[position]
+    return magnitudes.kthvalue(position + 1).values

@@ -28,6 +28,7 @@ from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.sharding import gathered
+from gossamer.utils.host_memory import new_like
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
 _UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged
@@ -58,7 +59,9 @@ class Coding:
         """Return a view of `values` [n] together with this coding."""
         if self.codec == PLAIN:
             return EncodedVector(values, values, None, ())
-        source = values if self.residual is None else values + self.residual
+        source = values
+        if self.residual is not None and not values.is_meta:
+            source = torch.add(values, self.residual, out=new_like(values))
         length = (values.numel() - self.exact_tail) // self.parts
         pieces = [(length, self.codec)] * self.parts
         if self.exact_tail:
@@ -202,15 +205,10 @@ class EncodedVector:
         """
         if not self.pieces:
             return payload
-        sizes = [_num_bytes(piece, self.values) for piece in self.pieces]
-        if payload.dtype is not torch.uint8 or tuple(payload.shape) != (sum(sizes),):
-            raise PayloadCorrupt(
-                f"{sum(sizes)} bytes are {self.values.numel()} values here; got {payload.dtype} "
-                f"of shape {tuple(payload.shape)}"
-            )
+        sizes = self._sizes_in(payload)
         if payload.is_meta:  # nothing to decode, and torch works out shapes at length
             return self.values
-        values = torch.empty_like(self.values) if into is None else into
+        values = new_like(self.values) if into is None else into
         outs = _split_to(values, [size for size, _ in self.pieces])
         parts = zip(_split_to(payload, sizes), outs, self.pieces, strict=True)
         try:
@@ -220,6 +218,16 @@ class EncodedVector:
             raise PayloadCorrupt(str(error)) from None
         return values
 
+    def _sizes_in(self, payload: Tensor) -> list[int]:
+        """Return the bytes of each piece. Raises `PayloadCorrupt` unless they are the payload's."""
+        sizes = [_num_bytes(piece, self.values) for piece in self.pieces]
+        if payload.dtype is not torch.uint8 or tuple(payload.shape) != (sum(sizes),):
+            raise PayloadCorrupt(
+                f"{sum(sizes)} bytes are {self.values.numel()} values here; got {payload.dtype} "
+                f"of shape {tuple(payload.shape)}"
+            )
+        return sizes
+
     def read(self, payload: Tensor) -> Tensor:
         """Return the values [n] of a peer's payload.
 
@@ -227,9 +235,34 @@ class EncodedVector:
         """
         return checked(self.decode(payload), self.values)
 
+    def accept(self, payload: Tensor) -> Tensor:
+        """Check a peer's payload as `read` does, and return it for `take`.
+
+        If it shows that its values are finite it stays encoded, and they take no memory.
+        """
+        return payload if self.pieces and self._is_surely_finite(payload) else self.read(payload)
+
+    def _is_surely_finite(self, payload: Tensor) -> bool:
+        """Return whether a bound on a payload's values is finite. Raises `PayloadCorrupt`."""
+        if type(payload) is not Tensor or payload.is_meta:
+            return False
+        # Codecs compute in fp32.
+        limit = min(torch.finfo(self.values.dtype).max, torch.finfo(torch.float32).max)
+        parts = zip(_split_to(payload, self._sizes_in(payload)), self.pieces, strict=True)
+        try:
+            return all(
+                codec != PLAIN and codec_of(codec).largest_decoded(part, size) <= limit
+                for part, (size, codec) in parts
+            )
+        except EncodingError as error:
+            raise PayloadCorrupt(str(error)) from None
+
     def take(self, result: Tensor) -> None:
-        """Write a decoded average of sources to `values`."""
-        self.values.copy_(result)
+        """Write an average of sources to `values`; `result` is from `read` or `accept`."""
+        if self.pieces and result.dtype is torch.uint8:
+            self.decode(result, self.values)
+        else:
+            self.values.copy_(result)
 
     def average(
         self, sources: Sequence[Tensor], weights: Sequence[int] | None = None, *, own: int = 0
@@ -243,14 +276,13 @@ class EncodedVector:
         Raises `EncodingError` where it cannot be encoded.
         """
         parts = float(len(sources))
+        out = self.values if self.residual is None else None
         if weights is None or len(set(weights)) == 1:
-            mean = mean_of(sources, out=self.values if self.residual is None else None)
+            mean = mean_of(sources, out)
         else:
             parts = sum(weights) / weights[own]
-            mean = weighted_average(sources, weights)
+            mean = weighted_average(sources, weights, out)
         if not self.pieces:
-            if mean is not self.values:
-                self.take(mean)
             return Averaged(self.values, None, parts)
         payload = self.encode(mean)
         self.decode(payload, self.values)
@@ -259,7 +291,7 @@ class EncodedVector:
     def feed_back(self, sent: Tensor) -> None:
         """Add the encoding error of `sent` to the residual, after its average was adopted."""
         if self.residual is not None:
-            torch.sub(self.source, self.decode(sent), out=self.residual)
+            torch.sub(self.source, self.decode(sent, self.residual), out=self.residual)
 
     def feed_back_own(self, averaged: Averaged) -> None:
         """Add the encoding error of this worker's own adopted average to the residual."""

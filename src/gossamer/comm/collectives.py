@@ -45,7 +45,7 @@ from gossamer.comm.agreement import (
 )
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Averaged, Coding, EncodedVector, joined, own_coding
-from gossamer.comm.context import Context, Round, Transfer
+from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
@@ -61,6 +61,7 @@ from gossamer.errors import (
     PeerLost,
     TimedOut,
 )
+from gossamer.utils.host_memory import copy_of
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
 LAST_LOOK = 0.01  # deadlines: the least time that is given to a message
@@ -88,6 +89,7 @@ async def all_reduce_until_complete(
     again: Callable[[], object] | None = None,
     flag: Flag | None = None,
     coding: Coding | None = None,
+    is_finite: bool = False,
 ) -> Round:
     """Average `values` over the members in place, repeating the whole all-reduce until it holds.
 
@@ -100,6 +102,7 @@ async def all_reduce_until_complete(
         parts: see `Coding`.
         again, flag: see `all_reduce_mean`.
         coding: in place of the method's codec.
+        is_finite: the caller has checked that `values` are.
 
     Returns:
         The round with the members of the attempt that succeeded (workers that are gone left out).
@@ -111,7 +114,8 @@ async def all_reduce_until_complete(
         WorkerFaulty: again and again this worker's messages were invalid, or its mean differed.
         CollectiveFailed: `ATTEMPTS_MAX` attempts failed.
     """
-    await ctx.compute(check_finite, ctx, values, f"{kind} vector")
+    if not is_finite:
+        await ctx.compute(check_finite, ctx, values, f"{kind} vector")
     name = kind if fragment is None else f"{kind}.{fragment}"
     if coding is None:
         coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
@@ -188,7 +192,7 @@ async def all_reduce_mean(
     if len(members) == 1:
         return
     if again is None:
-        again = partial(values.copy_, await ctx.compute(values.clone))
+        again = partial(values.copy_, await ctx.compute(copy_of, values))
     missed = _Missed()
     is_repeated = disputes is not None
     disputes = disputes or Disputes()
@@ -276,7 +280,8 @@ class _Attempt:
         peers = self._peers
         flight = self._pipeline.flights[index]
         tag = self._tag._replace(segment=index)
-        means = await _receive_all(ctx, tag, peers, flight.chunks, missed=self._missed)
+        reads = {peer: flight.chunks[peer].accept for peer in peers}
+        means = await _receive_all(ctx, tag, reads, missed=self._missed)
         self.is_intact = self.is_intact and len(means) == len(peers) and await flight.has_arrived()
         if self.is_intact:
             for owner, sums in self.checksums.items():
@@ -321,8 +326,8 @@ async def _vote(
     vote = Vote(ballot, tag.attempt)
     for peer in peers:
         ctx.send(peer, tag, vote.payload, CONTROL)
-    form = dict.fromkeys(peers, vote)
-    received = await _receive_all(ctx, tag, peers, form, missed=missed, believed=may_be_ahead)
+    reads = dict.fromkeys(peers, vote.read)
+    received = await _receive_all(ctx, tag, reads, missed=missed, believed=may_be_ahead)
     received[ctx.worker] = ballot
     if missed.later_round is not None and 2 * len(received) < len(workers):
         raise missed.later_round
@@ -452,27 +457,26 @@ async def _receive_contributions(
     """Return the contributions of `allowed` workers to this worker's chunk, its own included."""
     peers = [w for w in flight.transfers if w in allowed]
     mine = flight.chunks[ctx.worker]
-    chunks = dict.fromkeys(peers, mine)
-    received = await _receive_all(ctx, flight.tag, peers, chunks, flight.transfers, missed=missed)
+    reads = dict.fromkeys(peers, mine.read)
+    received = await _receive_all(ctx, flight.tag, reads, flight.transfers, missed=missed)
     return {ctx.worker: mine.source, **received}
 
 
 async def _receive_all(
     ctx: Context,
     tag: Tag,
-    peers: Sequence[int],
-    chunks: Mapping[int, EncodedVector | Vote],
+    reads: Mapping[int, Read],
     transfers: Mapping[int, Transfer] | None = None,
     *,
     missed: _Missed | None = None,
     believed: Container[int] = (),
 ) -> dict[int, Tensor]:
-    """Return the payloads of `peers`, without those that are lost, damaged or late.
+    """Return the payloads of peers, without those that are lost, damaged or late.
 
     All share one deadline, which is not spent once for each late peer.
 
     Args:
-        chunks: by peer, the form that its payload must have.
+        reads: by peer, what checks and decodes its payload.
         transfers: this worker's to these peers; cancelled where nothing comes in return.
         missed: of earlier messages of this attempt; added to.
         believed: raise `OutOfSync` if one of these is in a later round, instead of leaving it out.
@@ -480,11 +484,11 @@ async def _receive_all(
     received: dict[int, Tensor] = {}
     missed = missed or _Missed()
     until = ctx.now() + ctx.deadline
-    for peer in peers:
+    for peer, read in reads.items():
         left = 0.0 if peer in missed.late else until - ctx.now()
         timeout = max(left, ctx.deadline * LAST_LOOK)
         try:
-            received[peer] = await ctx.recv(peer, tag, timeout=timeout, read=chunks[peer].read)
+            received[peer] = await ctx.recv(peer, tag, timeout=timeout, read=read)
         except CommError as error:
             if isinstance(error, OutOfSync):
                 if peer in believed:
@@ -521,8 +525,8 @@ async def _agree_on_survivors(
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)
-    form = dict.fromkeys(peers, AS_IS.of(mine))
-    reports = {ctx.worker: mine, **await _receive_all(ctx, tag, peers, form)}
+    reads = dict.fromkeys(peers, AS_IS.of(mine).read)
+    reports = {ctx.worker: mine, **await _receive_all(ctx, tag, reads)}
     lists = {w: received for w, report in reports.items() if sum(received := report.tolist()) > 1}
     agreed = map(all, zip(*lists.values(), strict=True))
     return tuple(w for w, received in zip(workers, agreed, strict=False) if received and w in lists)
@@ -544,10 +548,10 @@ async def _share_results(
                 ctx.note_exchange(tag.kind, peer, held=False)
                 continue
             try:
-                decoded = await ctx.compute(flight.chunks[peer].read, result)
+                accepted = await ctx.compute(flight.chunks[peer].accept, result)
             except PayloadCorrupt as error:
                 ctx.record("results_lost", 1.0)
                 ctx.note_exchange(tag.kind, peer, held=False, cause=error)
             else:
-                await ctx.compute(flight.adopt, peer, decoded)
+                await ctx.compute(flight.adopt, peer, accepted)
     await ctx.compute(mine.feed_back_own, mean)

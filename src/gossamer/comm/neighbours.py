@@ -20,6 +20,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
 from gossamer.training.layout import blocks_of
+from gossamer.utils.tensors import as_one_call
 
 
 async def exchange(
@@ -93,6 +94,7 @@ async def _refusal(transfer: Transfer, receiving: _Receiving) -> CommError | Non
     return None
 
 
+@as_one_call
 def add_differences_(
     values: Tensor, received: Mapping[int, Tensor], weights: Sequence[tuple[int, float]]
 ) -> None:

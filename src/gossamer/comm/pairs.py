@@ -8,6 +8,8 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
+from gossamer.training.layout import blocks_of
+from gossamer.utils.tensors import as_one_call
 
 
 async def average_pair(
@@ -68,6 +70,9 @@ async def partners_values(
     return theirs
 
 
+@as_one_call
 def average_(values: Tensor, theirs: Tensor) -> None:
     """Write `(x + y) / 2` to `values`; both ends get the same bits."""
-    values.add_(theirs).div_(2)
+    if not values.is_meta:  # nothing to compute, and torch works out shapes at length
+        for mine, other in blocks_of(values, theirs):
+            mine.add_(other).div_(2)

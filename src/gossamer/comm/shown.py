@@ -12,7 +12,8 @@ from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
-from gossamer.utils.tensors import is_finite
+from gossamer.training.layout import blocks_of
+from gossamer.utils.tensors import as_one_call, is_finite
 
 
 def check_finite(ctx: Context, values: Tensor, what: str) -> None:
@@ -101,8 +102,14 @@ class PeerView:
         """
         theirs = self.decode(payload)
         if self._vector.pieces and not theirs.is_meta:
-            theirs.sub_(self.decoded).add_(self._vector.values)
+            _rebase_(theirs, self.decoded, self._vector.values)
         return theirs
+
+
+@as_one_call
+def _rebase_(values: Tensor, old: Tensor, new: Tensor) -> None:
+    for block, of_old, of_new in blocks_of(values, old, new):
+        block.sub_(of_old).add_(of_new)
 
 
 Shown = PeerView  # its name in earlier releases

@@ -8,18 +8,22 @@ Here it is a tensor or a row of one.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
-from gossamer.training.layout import blocks_of
+from gossamer.training.layout import BLOCK_VALUES, blocks_of
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.host_memory import new_like
+from gossamer.utils.tensors import as_one_call
 
 CANCELLED = 1e-6
 """A mean direction shorter than this has none: the weighted average is taken instead."""
 
 
+@as_one_call
 def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     """Return the mean of equal-shaped tensors, in `out` or a tensor of its own.
 
@@ -31,7 +35,7 @@ def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         values: at least one.
         out: may be one of them.
     """
-    out = torch.empty_like(values[0]) if out is None else out
+    out = new_like(values[0]) if out is None else out
     if out.is_meta:  # nothing to compute, and torch works out shapes at length
         return out
     if len(values) == 1:
@@ -51,8 +55,11 @@ def token_weight(tokens: float, steps: int) -> float:
     return tokens * (tokens / steps) if steps else 0.0
 
 
-def weighted_average(vectors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return sum_m w_m v_m / sum_m w_m, in a tensor of its own.
+@as_one_call
+def weighted_average(
+    vectors: Sequence[Tensor], weights: Sequence[float], out: Tensor | None = None
+) -> Tensor:
+    """Return sum_m w_m v_m / sum_m w_m, in `out` or a tensor of its own.
 
     Taken as the first vector plus the mean difference to it, weights relative to the largest: equal
     vectors give exactly that value, and equal weights the same bits as the unweighted mean.
@@ -60,25 +67,29 @@ def weighted_average(vectors: Sequence[Tensor], weights: Sequence[float]) -> Ten
     Args:
         vectors: equal shapes, at least one.
         weights: one each, 0 or more and finite, not all of them 0.
+        out: may be one of the vectors.
 
     Raises `ConfigError` where the weights are not so.
     """
     shares = _relative(vectors, weights)
-    first = vectors[0]
-    if first.is_meta:
-        return torch.empty_like(first)
+    out = new_like(vectors[0]) if out is None else out
+    if out.is_meta:
+        return out
     if len(vectors) == 1:
-        return first.clone()
-    difference = torch.zeros_like(first)
-    for vector, share in zip(vectors[1:], shares[1:], strict=True):
-        difference.add_(vector - first, alpha=share)
-    return difference.div_(sum(shares)).add_(first)
+        return out.copy_(vectors[0])
+    for mean, first, *others in blocks_of(out, *vectors):
+        difference = torch.zeros_like(first)
+        for other, share in zip(others, shares[1:], strict=True):
+            difference.add_(other - first, alpha=share)
+        torch.add(difference.div_(sum(shares)), first, out=mean)
+    return out
 
 
+@as_one_call
 def radial_directional_average(
-    vectors: Sequence[Tensor], weights: Sequence[float], *, rows: int = 1
+    vectors: Sequence[Tensor], weights: Sequence[float], *, rows: int = 1, out: Tensor | None = None
 ) -> Tensor:
-    """Return the vectors' mean direction at their mean length, in a tensor of its own.
+    """Return the vectors' mean direction at their mean length, in `out` or a tensor of its own.
 
         RDA = [sum w ||v|| / sum w] phi(sum w phi(v) / sum w),   phi(x) = x / ||x||, phi(0) = 0
 
@@ -89,35 +100,60 @@ def radial_directional_average(
 
     Args:
         rows: so many equal parts of the vectors, one behind the other, are each merged by itself.
+        out: none of the vectors.
     """
     shares = _relative(vectors, weights)
-    first = vectors[0]
-    if first.is_meta or first.numel() == 0:
-        return torch.empty_like(first)
+    direction = new_like(vectors[0]) if out is None else out
+    if direction.is_meta or direction.numel() == 0:
+        return direction
     if len(vectors) == 1:
-        return first.clone()
+        return direction.copy_(vectors[0])
     norms = [row_norms(vector, rows) for vector in vectors]
     total = sum(shares)
-    direction = torch.zeros_like(first)
-    for vector, share, norm in zip(vectors, shares, norms, strict=True):
-        # In fp64, where the reciprocal of any fp32 norm is finite.
-        scale = torch.where(norm > 0, share / total / norm, 0.0)
-        direction.add_((vector.double().view(rows, -1) * scale).view(-1).to(direction.dtype))
+    # In fp64, where the reciprocal of any fp32 norm is finite.
+    scales = [
+        torch.where(norm > 0, share / total / norm, 0.0)
+        for share, norm in zip(shares, norms, strict=True)
+    ]
+    for these, (mean, *blocks) in _row_blocks(rows, direction, *vectors):
+        mean.zero_()
+        for block, scale in zip(blocks, scales, strict=True):
+            mean.add_(block.to(torch.float64, copy=True).mul_(scale[these]).to(mean.dtype))
     length = row_norms(direction, rows)
     radius = sum(share * norm for share, norm in zip(shares, norms, strict=True)) / total
     has_cancelled = length < CANCELLED
     scale_rows_(direction, torch.where(has_cancelled, 0.0, radius / length))
     if bool(has_cancelled.any()):
         plain = weighted_average(vectors, weights).view(rows, -1)
-        return torch.where(has_cancelled, plain, direction.view(rows, -1)).view(-1)
+        direction.copy_(torch.where(has_cancelled, plain, direction.view(rows, -1)).view(-1))
     return direction
+
+
+def _row_blocks(rows: int, *vectors: Tensor) -> Iterator[tuple[slice, Sequence[Tensor]]]:
+    """Yield matching blocks [rows, columns] of flat vectors, and which of their rows those are."""
+    width = vectors[0].numel() // rows
+    step = max(1, BLOCK_VALUES // width)
+    for first in range(0, rows, step):
+        count = min(step, rows - first)
+        for blocks in blocks_of(*(v[first * width : (first + count) * width] for v in vectors)):
+            yield slice(first, first + count), [block.view(count, -1) for block in blocks]
+        beat()
 
 
 def row_norms(vector: Tensor, rows: int) -> Tensor:
     """Return the Euclidean norms of `rows` equal parts of a flat vector, fp64 [rows, 1]."""
     parts = vector.view(rows, -1)
-    norms: Tensor = torch.linalg.vector_norm(parts, dim=1, keepdim=True, dtype=torch.float64)
-    return norms
+    if vector.numel() <= BLOCK_VALUES or type(vector) is not Tensor or not vector.is_cpu:
+        norms: Tensor = torch.linalg.vector_norm(parts, dim=1, keepdim=True, dtype=torch.float64)
+        return norms
+    # PyTorch would copy all of it to fp64. A row stays whole, as its sum depends on the order.
+    groups = parts.split(max(1, BLOCK_VALUES // parts.shape[1]))
+    wide = new_like(groups[0], torch.float64)
+    found = []
+    for group in groups:
+        found.append(torch.linalg.vector_norm(wide[: len(group)].copy_(group), dim=1, keepdim=True))
+        beat()
+    return torch.cat(found)
 
 
 def scale_rows_(vector: Tensor, scales: Tensor) -> None:
@@ -142,17 +178,16 @@ def merge_fragment(
             orthogonal); the others by `radial_directional_average`.
         rows: of each tensor, that have norms of their own; left out: 1, one norm for a tensor.
     """
-    merged = torch.empty_like(vectors[0])
+    merged = new_like(vectors[0])
     if merged.is_meta:
         return merged
     counts = rows or [1] * len(tensors)
     for piece, direct, count in zip(tensors, is_direct, counts, strict=True):
         parts = [vector[piece] for vector in vectors]
-        merged[piece] = (
-            weighted_average(parts, weights)
-            if direct
-            else radial_directional_average(parts, weights, rows=count)
-        )
+        if direct:
+            weighted_average(parts, weights, out=merged[piece])
+        else:
+            radial_directional_average(parts, weights, rows=count, out=merged[piece])
     return merged
 
 

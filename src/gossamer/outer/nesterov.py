@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from gossamer.training.layout import blocks_of, gather, scatter
+from gossamer.utils.tensors import as_one_call
 
 
+@as_one_call
 def nesterov_step_(
     point: Tensor, velocity: Tensor, delta: Tensor, *, learning_rate: float, momentum: float
 ) -> None:

@@ -1,4 +1,4 @@
-"""Returns memory that a worker process no longer uses to the system.
+"""Large blocks of host memory: quick to touch, and returned to the system when no longer used.
 
 The C library keeps freed blocks of up to 32 MiB for later, in pools for several threads. Training,
 messages and checkpoints free blocks of that size in turn and in different threads, so that a worker
@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import platform
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -17,6 +18,7 @@ from torch import Tensor
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # <malloc.h>
 
 _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page costs time as well
+_HUGE_PAGE_BYTES = 2 << 20
 _SPARE_BYTES = 16 << 20
 _POOLS = 2
 
@@ -53,4 +55,21 @@ def returned_memory(num_bytes: int) -> Tensor:
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
     block = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if hasattr(mmap, "MADV_HUGEPAGE"):  # touching small pages takes as long as three copies
+        with suppress(OSError):  # a kernel that has none
+            block.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(block, dtype=torch.uint8)
+
+
+def new_like(values: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Return `torch.empty_like(values)`; for a large one on the host, in `returned_memory`."""
+    dtype = dtype or values.dtype
+    num_bytes = values.numel() * dtype.itemsize
+    if num_bytes < _HUGE_PAGE_BYTES or type(values) is not Tensor or not values.is_cpu:
+        return torch.empty_like(values, dtype=dtype)
+    return returned_memory(num_bytes).view(dtype).view(values.shape)
+
+
+def copy_of(vector: Tensor) -> Tensor:
+    """Return a copy of a vector, in the memory of `new_like`."""
+    return new_like(vector).copy_(vector)

@@ -3,11 +3,27 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
+from torch.overrides import wrap_torch_function
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _VERY_FEW = 64  # values, of which Python's sum is the faster one
+
+
+def as_one_call(function: F) -> F:
+    """Decorator for loops over blocks: PyTorch's function modes see one call, not those within.
+
+    The mode that turns calls into heartbeats would add a third to the time of such a loop, which
+    has to `beat` for each block instead, as `blocks_of` does. Subclasses of tensors see each call.
+    """
+    plain = (torch.empty(0, device="cpu"),)
+    wrap = wrap_torch_function(lambda *args, **kwargs: plain)
+    return cast(F, wrap(function))
 
 
 def is_finite(values: Tensor) -> bool:
