@@ -292,7 +292,7 @@ def test_a_run_that_does_not_fit_is_refused_and_a_large_one_is_told_of(
     monkeypatch.setattr(memory, "free_host_bytes", lambda: 16_000)
     simulate(workers=3, listener=Hears(), **options)
     (line,) = told  # 180 parameters
-    assert line.startswith("memory for 3 replicas of 180 parameters: host memory: 15.")
+    assert line.startswith("memory for 3 replicas of 180 parameters: host memory: 17.")
     assert "of 16 kB free (parameters 2.16 kB, moments 4.32 kB, gradient 720 B, the meth" in line
     assert "activations about " in line
     with pytest.raises(ConfigError, match=r"^host memory has 16 kB free, and 5 replicas of 180 pa"):

@@ -113,14 +113,19 @@ def check_room(recipe: Recipe, layout: ParameterLayout, *, num_devices: int = 1)
     """Raise `ConfigError` where all replicas of a run on this machine take more than there is."""
     num_peers = count_peers(recipe.method, recipe.train.workers, recipe.faults)
     device = find_device(recipe.train.device)
-    if recipe.run.world == "cluster" and device.type != "cpu":
-        num_peers -= recipe.method.num_syncers  # their processes use host memory
+    num_syncers = recipe.method.num_syncers
+    in_processes = recipe.run.world == "cluster"
+    if in_processes and device.type != "cpu":  # the syncers' processes use host memory
+        num_peers -= num_syncers
+        num_syncers = 0
     plan_memory(
         layout,
         training_of(recipe.method, recipe.train),
         device,
         method=recipe.method,
         num_replicas=-(-num_peers // num_devices),
+        num_syncers=num_syncers,
+        in_processes=in_processes,
     ).check()
 
 

@@ -77,5 +77,5 @@ def sha256_of(rows: Tensor) -> str | None:
         return None
     digest = hashlib.sha256()
     for row in rows.detach().cpu():
-        digest.update(row.contiguous().view(torch.uint8).numpy().tobytes())
+        digest.update(row.contiguous().view(torch.uint8).numpy().data)
     return digest.hexdigest()

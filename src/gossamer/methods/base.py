@@ -217,6 +217,13 @@ class Method(Settings):
         """
         return {}
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        """Return about how many vectors [P] a simulated worker needs in a round, beside its state.
+
+        The memory estimate counts them. Mostly they are what it sends, and what it receives.
+        """
+        return 3.5 if self.makes_own_steps else 2
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 

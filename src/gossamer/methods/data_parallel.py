@@ -44,6 +44,9 @@ class DataParallel(Method):
     def moments_are_shared(self) -> bool:
         return True
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3
+
     async def run(self, ctx: Context, state: MethodState) -> None:
         async for round_ in ctx.rounds(state):
             agreed = round_

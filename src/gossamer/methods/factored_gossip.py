@@ -159,6 +159,9 @@ class FactoredGossip(Method):
     def sends(self) -> Sends:
         return Sends(points=self.mix1 != "none", averages="global" in (self.mix1, self.mix2))
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 2.25
+
     def init(self, replica: Replica) -> FactoredGossipState:
         start = replica.parameters
         return FactoredGossipState(point=start.clone(), momentum=start.new_zeros(start.shape))

@@ -139,6 +139,9 @@ class GASLoC(Method):
             gossip = NesterovGossip(self.outer_learning_rate, self.outer_momentum)
             check_agreement(self.topology, "metropolis", num_workers, gossip)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 2 + self.topology.mean_degree(num_workers)
+
     def init(self, replica: Replica) -> GASLoCState:
         return GASLoCState(momentum=replica.parameters.new_zeros(replica.parameters.shape))
 

@@ -109,6 +109,9 @@ class AcceleratedGASLoC(Method):
             graph = self.graph(seed=0, round_index=0, members=tuple(range(num_workers)))
             check_agreement(self.topology, self.weights, num_workers, self.choice(graph))
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 2 + self.topology.mean_degree(num_workers)
+
     def init(self, replica: Replica) -> AcceleratedGASLoCState:
         return AcceleratedGASLoCState(previous=replica.parameters.clone())
 

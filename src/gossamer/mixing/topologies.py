@@ -76,6 +76,10 @@ class Topology(Settings):
         """
         return self._cached(seed, round_index, members, stream, directed=True)
 
+    def mean_degree(self, num_workers: int) -> float:
+        """Return the mean number of a worker's neighbours in a round."""
+        return 2 * len(self.edges(0, 0, range(num_workers))) / num_workers
+
     def _cached(
         self, seed: int, round_index: int, members: Sequence[int], stream: str, *, directed: bool
     ) -> tuple[Edge, ...]:

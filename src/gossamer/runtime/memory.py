@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
 from gossamer.errors import ConfigError
+from gossamer.methods.base import Method
 from gossamer.training.batches import cut, moved
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.optimizers import InnerOptimizer
@@ -24,6 +25,7 @@ from gossamer.utils.units import format_bytes, format_count
 LARGE_BYTES = 1 << 30
 """The size from which a memory plan is shown, and includes an estimate of the activations."""
 
+_BATCHED_VECTORS = 4  # a worker's parameters before, in and after the pass, and its gradient
 _CGROUP = Path("/sys/fs/cgroup")
 
 
@@ -82,7 +84,8 @@ class MemoryPlan:
         """Return the plan in one line."""
         locations = "; ".join(map(str, self.needs))
         tight = any(n.free is not None and n.total > n.free for n in self.needs)
-        advice = "; this may be too much: raise train.accumulate" if tight else ""
+        fewer = "lower train.workers, or " if self.num_replicas > 1 else ""
+        advice = f"; this may be too much: {fewer}raise train.accumulate" if tight else ""
         return f"memory for {self._replicas}: {locations}{advice}"
 
     @property
@@ -105,20 +108,17 @@ class MemoryPlan:
         return self
 
 
-class KeepsState(Protocol):
-    """The part of a method that a memory plan needs."""
-
-    def init(self, replica: Replica) -> MethodState:
-        """Return the method's state before the first round."""
-
-
 def plan_memory(
     layout: ParameterLayout,
     training: Training,
     device: torch.device,
     *,
-    method: KeepsState,
+    method: Method,
     num_replicas: int = 1,
+    num_syncers: int = 0,
+    in_processes: bool = False,
+    is_batched: bool = False,
+    num_checkpoints: int = 0,
     free: dict[str, int | None] | None = None,
     activations: Callable[[], int | None] = lambda: None,
 ) -> MemoryPlan:
@@ -126,39 +126,68 @@ def plan_memory(
 
     Args:
         method: its state is kept for each replica.
+        num_syncers: how many of the replicas are those of syncers, which do not train.
+        in_processes: each worker has its own process, and so its own gradient.
+        is_batched: the steps of all workers are computed in one pass.
+        num_checkpoints: that each worker keeps in host memory.
         free: the result of `free_bytes` before the model was built; by default the current one.
         activations: returns the bytes of a training step without the parameters, or None if
             unknown; called only for a large run.
     """
     free = free or free_bytes(device)
+    num_workers = num_replicas - num_syncers
     size = layout.numel * layout.dtype.itemsize
-    kept = sum(tensor.nbytes for tensor in _first_tensors(method, _blank(layout)))
+    moments = round(size * _moments_per_value(training))
+    state = _state_bytes(method.init, layout)
+    syncer_state = syncer_state_bytes(layout, method, training.workers) if num_syncers else 0
     sure = {
         "parameters": num_replicas * size,
-        "moments": round(num_replicas * size * _moments_per_value(training)),
-        "gradient": size,
-        "the method's state": num_replicas * kept,
+        "moments": num_workers * moments,
+        "gradient": num_workers * size if in_processes else size,
+        "the method's state": num_workers * state + num_syncers * syncer_state,
     }
-    is_host = device.type == "cpu"
-    messages = {"messages": num_replicas * size if num_replicas > 1 else 2 * size}
-    rough = dict(messages) if is_host else {}
+    vectors = method.temporary_vectors(training.workers) + _codec_vectors(method)
+    rough = {"temporaries": round(num_replicas * (vectors - 1) * size)}
+    if method.encoding(MethodState()).residuals is not None:
+        rough["error feedback"] = num_workers * 2 * size  # the residual, and the sum with it
+    if is_batched:
+        rough["the batched pass"] = num_workers * (_BATCHED_VECTORS * size + 2 * moments)
     if sum(sure.values()) >= LARGE_BYTES:
-        rough["activations"] = activations() or 0
-    location = "host memory" if is_host else str(device)
-    needs = [MemoryNeed(location, free[device.type], sure, rough)]
-    if not is_host:
-        results = {"results": num_replicas * size}
-        needs.append(MemoryNeed("host memory", free["cpu"], results, messages))
+        num_passes = num_workers if is_batched or in_processes else 1
+        rough["activations"] = num_passes * (activations() or 0)
+    on_host = {
+        "messages": num_replicas * size,
+        "checkpoints": num_checkpoints * num_workers * (size + moments + state),
+    }
+    if device.type == "cpu":
+        needs = [MemoryNeed("host memory", free["cpu"], sure, on_host | rough)]
+    else:
+        needs = [
+            MemoryNeed(str(device), free[device.type], sure, rough),
+            MemoryNeed("host memory", free["cpu"], {"results": num_replicas * size}, on_host),
+        ]
     return MemoryPlan(num_replicas, layout.numel, tuple(needs))
 
 
-def _first_tensors(method: KeepsState, blank: Replica) -> Iterable[Tensor]:
-    """Return the tensors of a method's first state; none where it depends on parameters' values."""
+def _codec_vectors(method: Method) -> float:
+    """Return the vectors [P] that a codec adds to a worker's temporary ones."""
+    sends_points = method.sends is not None and method.sends.points
+    return 0.5 if method.compresses and sends_points else 0.0  # the payload, beside its values
+
+
+def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int) -> int:
+    """Return the bytes of the state of a syncer that holds the whole model."""
+    return _state_bytes(lambda replica: method.init_syncer(replica, num_workers), layout)
+
+
+def _state_bytes(init: Callable[[Replica], MethodState], layout: ParameterLayout) -> int:
+    """Return the bytes of a first state; 0 where it depends on the parameters' values."""
+    blank = _blank(layout)
     try:
-        state = method.init(blank)
+        state = init(blank)
     except RuntimeError:
-        return ()
-    return state_tensors(check_state(state, blank)).values()
+        return 0
+    return sum(tensor.nbytes for tensor in state_tensors(check_state(state, blank)).values())
 
 
 def _blank(layout: ParameterLayout) -> Replica:

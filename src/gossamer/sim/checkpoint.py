@@ -58,7 +58,7 @@ from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
 from gossamer.sim.network.flow import Flow
 from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
 from gossamer.sim.run_state import Absence, Lifetime, RunState
-from gossamer.training.devices import host_copy
+from gossamer.training.devices import to_host
 from gossamer.utils.checkpoint_folders import (
     STATE,
     appear,
@@ -149,9 +149,8 @@ class CheckpointWriter:
 
     def _write(self, name: str, tensors: dict[str, Tensor]) -> None:
         path = self._temporary / f"{name}.safetensors"
-        whole = {name: host_copy(tensor.contiguous()) for name, tensor in tensors.items()}
         try:
-            save_file(whole, path)
+            save_file(_unshared(tensors), path)
         except SafetensorError as error:  # a full disk, as the library says it
             shutil.rmtree(self._temporary, ignore_errors=True)
             raise OSError(f"cannot write {path}: {error}") from None
@@ -222,6 +221,18 @@ class CheckpointWriter:
         appear(self._temporary, self.folder)
         _rotate(self.folder)
         run.emit("checkpoint", {"round": self.round_index, "path": str(self.folder)})
+
+
+def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return tensors in host memory; only those that overlap, which safetensors refuses, copied."""
+    found = {name: to_host(tensor.detach().contiguous()) for name, tensor in tensors.items()}
+    end = 0
+    for name, tensor in sorted(found.items(), key=lambda item: item[1].data_ptr()):
+        if tensor.data_ptr() < end:
+            found[name] = tensor.clone()
+        else:
+            end = tensor.data_ptr() + tensor.nbytes
+    return found
 
 
 def _name_of(peer_id: int, *, is_syncer: bool) -> str:

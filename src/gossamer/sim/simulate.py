@@ -16,6 +16,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.replicas import average, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
+from gossamer.membership.records import CHECKPOINTS_KEPT
 from gossamer.membership.settings import FoundingSettings
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
@@ -229,12 +230,16 @@ def _check_memory(
     settings: SimulationSettings, engine: Engine, free: dict[str, int | None]
 ) -> MemoryPlan:
     """Return the memory that all replicas take. Raises `ConfigError` where it is not there."""
+    keeps_checkpoints = settings.checkpoint_every and settings.faults.has_crashes
     return plan_memory(
         engine.layout,
         engine.training,
         engine.device,
         method=settings.method,
         num_replicas=_num_peers(settings),
+        num_syncers=settings.method.num_syncers,
+        is_batched=isinstance(engine, BatchedEngine),
+        num_checkpoints=CHECKPOINTS_KEPT if keeps_checkpoints else 0,
         free=free,
         activations=lambda: activation_bytes(engine.task, engine.training),
     ).check()

@@ -125,6 +125,9 @@ class A2CiD2(Method):
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         check_topology_of_meetings(self.topology, num_workers)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3.5
+
     def init(self, replica: Replica) -> A2CiD2State:
         return A2CiD2State(companion=replica.parameters.clone())
 

@@ -80,6 +80,9 @@ class ADPSGD(Method):
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         check_topology_of_meetings(self.topology, num_workers)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3.5
+
     async def run(self, ctx: Context, state: MethodState) -> None:
         replica = ctx.replica
         async for round_ in ctx.rounds(state):

@@ -68,6 +68,9 @@ class DAdam(Method):
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         self.topology.validate_for(num_workers)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3 + self.topology.mean_degree(num_workers)
+
     async def run(self, ctx: Context, state: MethodState) -> None:
         async for round_ in ctx.rounds(state):
             neighbours: Neighbours = ()
@@ -106,6 +109,9 @@ class LocalDAdam(Method):
         if not self.allow_unstable:
             gossip = NesterovGossip(self.outer_learning_rate, self.outer_momentum)
             check_agreement(self.topology, "metropolis", num_workers, gossip)
+
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3 + self.topology.mean_degree(num_workers)
 
     def init(self, replica: Replica) -> LocalDAdamState:
         return LocalDAdamState(momentum=replica.parameters.new_zeros(replica.parameters.shape))

@@ -81,6 +81,9 @@ class DSGD(Method):
         if num_workers > 1:
             self.topology.validate_for(num_workers)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 2 + self.topology.mean_degree(num_workers)
+
     async def run(self, ctx: Context, state: MethodState) -> None:
         async for round_ in ctx.rounds(state):
             first = round_.index * self.inner_steps

@@ -88,6 +88,9 @@ class EagerDiLoCo(Method):
     outer_learning_rate: float = outer_learning_rate(0.4)
     outer_momentum: float = outer_momentum(0.5)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3.5
+
     def init(self, replica: Replica) -> EagerDiLoCoState:
         start = replica.parameters
         return EagerDiLoCoState(

@@ -72,6 +72,9 @@ class LocalMomentum(Method):
     def makes_own_steps(self) -> bool:
         return True
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 4.5
+
     def init(self, replica: Replica) -> LocalMomentumState:
         return LocalMomentumState(momentum=replica.parameters.new_zeros(replica.parameters.shape))
 

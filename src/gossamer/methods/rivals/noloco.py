@@ -122,6 +122,9 @@ class NoLoCo(Method):
                 f"{high:.3g}); lower alpha or gamma, or set method.allow_unstable = true"
             )
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 4
+
     def init(self, replica: Replica) -> NoLoCoState:
         start = replica.parameters
         return NoLoCoState(point=start.clone(), momentum=start.new_zeros(start.shape))

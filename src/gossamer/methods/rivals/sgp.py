@@ -75,6 +75,9 @@ class SGP(Method):
     def bounds_norms(self) -> bool:
         return False  # a share that is refused would be lost, and its weight with it
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 2 + len(self.topology.arcs(0, 0, range(num_workers))) / num_workers
+
     def init(self, replica: Replica) -> SGPState:
         start = replica.parameters
         mass = start.new_ones(len(start) + 1)

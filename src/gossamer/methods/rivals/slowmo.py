@@ -107,6 +107,9 @@ class SlowMo(Method):
         if self.base == "gossip" and num_workers > 1:
             self.topology.validate_for(num_workers)
 
+    def temporary_vectors(self, num_workers: int) -> float:
+        return 3
+
     def init(self, replica: Replica) -> SlowMoState:
         return SlowMoState(momentum=replica.parameters.new_zeros(replica.parameters.shape))
 
