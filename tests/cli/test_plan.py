@@ -16,6 +16,7 @@ from gossamer.commands import probe
 from gossamer.commands.compare import UNTRAINED
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
+from gossamer.utils.units import format_bytes, format_duration
 
 ASKED = ("plan", "--parameters", "7B", "--site", "8xH100", "--site", "8xA100", "--tokens", "140B")
 
@@ -34,6 +35,17 @@ def test_machines_get_the_planned_size(gossamer: Any) -> None:
     assert content["parameters"] == 7e9
     (row,) = content["rows"]
     assert row["method"] == "diloco" and row["memory"] == pytest.approx(24 * 7e9, rel=1e-3)
+
+
+def test_the_pause_and_host_memory_are_shown(gossamer: Any) -> None:
+    asked = (*ASKED, "--site", "4xH200", "--link", "1Gbit/s", "--method", "decoupled_diloco")
+    (row,) = gossamer(*asked, "--json").json["rows"]
+    first, second, third = row["rank_host_memory"]
+    assert first == second == third / 2 and row["pause_s"] > 0
+    out = gossamer(*asked).out
+    assert f"Pause with decoupled_diloco: {format_duration(row['pause_s'])} in each round" in out
+    assert f"each rank with decoupled_diloco: 8xH100 {format_bytes(first)}; " in out
+    assert f"for a syncer: decoupled_diloco {format_bytes(row['syncer_host_memory'])}." in out
 
 
 def test_a_file_asks_and_options_replace(gossamer: Any, tmp_path: Path) -> None:

@@ -14,10 +14,12 @@ import torch
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import PAPER_SUBSET, build_method
+from gossamer.plan import rank_costs
 from gossamer.plan.decision import (
     ALONE,
     Asked,
     Result,
+    _with_steps,
     best_of,
     choose_sites,
     decide,
@@ -152,8 +154,9 @@ def test_a_plan_is_what_a_long_simulation_shows(method: str, rounds: int) -> Non
     ).summary  # fmt: skip
     planned = estimate(asked, method)
     num_rounds = asked.tokens / (20 * asked.step_tokens)
-    assert planned.time_s == pytest.approx(summary["time_s"] / rounds * num_rounds, rel=0.05)
-    utilization = summary["train_time_s"] / summary["time_s"]
+    round_s = summary["time_s"] / rounds + planned.pause_s  # a simulation has no pause
+    assert planned.time_s == pytest.approx(round_s * num_rounds, rel=0.05)
+    utilization = summary["train_time_s"] / rounds / round_s
     assert planned.utilization == pytest.approx(utilization, abs=0.03)
     num_bytes = summary["bytes_sent"] / rounds * num_rounds
     assert planned.num_bytes == pytest.approx(num_bytes, rel=0.1)  # the first round may have none
@@ -164,9 +167,62 @@ def test_without_a_thin_link_the_time_is_that_of_the_operations() -> None:
     asked = question(sites=sites, network="8Tbit/s", parameters="7B", tokens="140B", price=2.0)
     planned, single = estimate(asked, "diloco"), alone(asked, asked.sites[0])
     assert single.time_s == pytest.approx(6 * 7e9 * 140e9 / (8 * 989e12 * 0.4))
-    assert planned.time_s == pytest.approx(single.time_s / 2, rel=1e-3)
+    assert planned.time_s == pytest.approx(single.time_s / 2 + 700 * planned.pause_s, rel=1e-3)
     assert planned.cost == pytest.approx(16 * 2.0 * planned.time_s / 3600)
     assert planned.memory == pytest.approx(6 * 4 * 7e9, rel=1e-3)  # with anchor and momentum
+
+
+@pytest.fixture
+def round_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set round numbers: for 1B parameters 8 s of arithmetic, and 1 s to copy a vector."""
+    monkeypatch.setattr(rank_costs, "PAUSE_S_PER_PARAMETER", 8e-9)
+    monkeypatch.setattr(rank_costs, "CODEC_PAUSE_FACTOR", 1.5)
+    monkeypatch.setattr(rank_costs, "CHECKPOINT_COPY_BYTES_PER_S", 4e9)
+    monkeypatch.setattr(rank_costs, "TEMPORARIES_SHARE", 0.5)
+
+
+def two_sites(**changes: Any) -> Question:
+    """Return a question for 10 rounds of 10 s of training, with links that take no time."""
+    sites = [{"gpus": "2xH100"}, {"gpus": "8xH100"}]
+    asked = {"parameters": "1B", "tokens": "200M", "inner_steps": 10, "step_time": "1s"}
+    return question(**{**asked, "sites": sites, "network": "8Tbit/s", **changes})
+
+
+@pytest.mark.usefixtures("round_costs")
+@pytest.mark.parametrize(
+    ("method", "dtype", "pause_s"),
+    [  # a checkpoint has the parameters, two moments, and the method's vectors
+        ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
+        ("diloco", "bf16", (1.5 * 8 + 5) / 2),
+        ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
+        ("decoupled_diloco", "fp32", (4 / 2 + 4 / 8) / 2),  # each site for itself
+    ],
+)
+def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:
+    planned = estimate(two_sites(payload_dtype=dtype), method)
+    assert planned.pause_s == pytest.approx(pause_s, rel=1e-3)
+    assert planned.time_s == pytest.approx(10 * (10 + pause_s), rel=0.02)
+    assert planned.utilization == pytest.approx(10 / (10 + pause_s), rel=0.02)
+    assert planned.pause_share == pytest.approx(pause_s / (10 + pause_s), rel=0.02)
+
+
+@pytest.mark.usefixtures("round_costs")
+def test_more_inner_steps_make_the_pause_rarer() -> None:
+    asked = two_sites()
+    planned = estimate(asked, "diloco")
+    longer = _with_steps(asked, planned, 50, lambda rate: planned.time_s)
+    assert longer.time_s == pytest.approx(
+        estimate(two_sites(inner_steps=50), "diloco").time_s, 0.01
+    )
+
+
+@pytest.mark.usefixtures("round_costs")
+def test_ranks_divide_the_host_memory_of_their_site() -> None:
+    diloco, decoupled = (estimate(two_sites(), name) for name in ("diloco", "decoupled_diloco"))
+    site = (1.5 * 3 + 5) * 4e9  # parameters, anchor and momentum; a checkpoint with two moments
+    assert diloco.rank_host_memory == pytest.approx((site / 2, site / 8), rel=1e-3)
+    assert diloco.syncer_host_memory is None
+    assert decoupled.syncer_host_memory == pytest.approx((1.5 * 2 + 2) * 4e9, rel=1e-3)
 
 
 def test_failures_cost_their_time() -> None:

@@ -291,7 +291,28 @@ def _recommendation_lines(
         parts = [f"{site} {part}" for site, part in zip(question.sites, tokens, strict=True)]
         lines.append(_listed("Tokens in a step, by the speed of each site", parts))
     lines += [_changed(question, change) for change in decision.changes]
-    return lines
+    return lines + _rank_lines(question, best or estimates[0], estimates)
+
+
+def _rank_lines(question: Question, shown: RunEstimate, estimates: list[RunEstimate]) -> list[str]:
+    """Return the pause and the ranks' host memory with one method, and the syncers' with all."""
+    from gossamer.utils.units import format_bytes, format_duration
+
+    ranks = zip(question.sites, shown.rank_host_memory, strict=True)
+    lines = [
+        f"Pause with {shown.method}: {format_duration(shown.pause_s)} in each round, "
+        f"{shown.pause_share:.1%} of the time.",
+        _listed(
+            f"Host memory for each rank with {shown.method}",
+            [f"{site} {format_bytes(size)}" for site, size in ranks],
+        ),
+    ]
+    syncers = [
+        f"{found.method} {format_bytes(found.syncer_host_memory)}"
+        for found in estimates
+        if found.syncer_host_memory is not None
+    ]
+    return [*lines, _listed("Host memory for a syncer", syncers)] if syncers else lines
 
 
 def _listed(title: str, parts: list[str]) -> str:
@@ -344,7 +365,8 @@ def _assumptions(question: Question) -> str:
     return (
         f"{format_count(question.model().num_parameters)} parameters, "
         f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; payloads "
-        f"in {question.payload_dtype}; memory without activations{money}"
+        f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and a "
+        f"checkpoint in each round{money}"
     )
 
 

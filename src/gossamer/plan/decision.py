@@ -227,10 +227,13 @@ def _with_steps(
         return found
     size = question.model().num_parameters
     sites = question.num_sites
+    factor = steps / question.inner_steps
+    # Unlike a higher rate, more steps also make the pauses rarer.
+    saved_s = found.pause_share * found.time_s * (1 - 1 / factor)
     return replace(
         found,
         inner_steps=steps,
-        time_s=time_of(steps / question.inner_steps),
+        time_s=time_of(factor) - saved_s,
         published=nearest_published(found.method, size, sites, steps),
     )
 

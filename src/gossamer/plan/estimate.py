@@ -19,7 +19,8 @@ from gossamer.methods.base import Method
 from gossamer.plan.evidence import Published, nearest_published
 from gossamer.plan.links import scaled
 from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Question
-from gossamer.runtime.memory import plan_memory
+from gossamer.plan.rank_costs import StateBytes, exchange_s
+from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
@@ -36,6 +37,8 @@ _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
 _EACH_STEP = {"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"}
 # Methods that make their own steps: a few long ones take as long as many short ones.
 _OWN_STEPS = {"local_mixvr", "local_momentum", "slowcal_sgd", "fedac"}
+# Methods whose workers go on training during the arithmetic of an exchange.
+_EXCHANGES_BESIDE = {"decoupled_diloco"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,11 @@ class RunEstimate:
         memory: bytes of a site's replica: parameters, gradient, moments and the method's state.
         fits: every site has that much memory.
         published: the published run that is nearest to its settings; None: there is none.
+        pause_s: seconds in which arithmetic, copies and a checkpoint stop training, in each round
+            of the question's inner steps.
+        pause_share: the share of `time_s` that these pauses take.
+        rank_host_memory: bytes of host memory that each rank adds at its peak, by site.
+        syncer_host_memory: bytes that each syncer takes; None: the method has none.
     """
 
     method: str
@@ -80,6 +88,10 @@ class RunEstimate:
     memory: float
     fits: bool
     published: Published | None
+    pause_s: float = 0.0
+    pause_share: float = 0.0
+    rank_host_memory: tuple[float, ...] = ()
+    syncer_host_memory: float | None = None
 
     def loss_increase(self, num_sites: int) -> float | None:
         """Return the published loss above data parallel's; None where none covers this run."""
@@ -124,8 +136,13 @@ def estimate(question: Question, method: str, *, faster: float = 1.0) -> RunEsti
     lost = [question.time_lost(site) for site in question.sites]
     # A failure delays all sites that wait for that one.
     stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
+    state = _site_state(question, built)
+    pause_s = _pause_s(question, built, state)
+    # Rounds of methods that communicate in each step were simulated with fewer steps.
+    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if kind.name in _EACH_STEP else 1.0
+    round_s = cost.time_s + simulated * pause_s
     num_rounds = question.tokens / cost.tokens
-    time_s = num_rounds * cost.time_s * stretch
+    time_s = num_rounds * round_s * stretch
     model = question.model()
     steps = 1 if kind.name in _EACH_STEP else question.inner_steps
     memory = _memory(question, built)
@@ -133,12 +150,16 @@ def estimate(question: Question, method: str, *, faster: float = 1.0) -> RunEsti
         method=method,
         inner_steps=steps,
         time_s=time_s,
-        utilization=cost.train_s / cost.time_s / stretch,
+        utilization=cost.train_s / round_s / stretch,
         num_bytes=num_rounds * cost.num_bytes,
         cost=_price(question, question.sites, time_s),
         memory=memory,
         fits=all(memory <= site.num_gpus * site.gpu.memory for site in question.sites),
         published=nearest_published(method, model.num_parameters, question.num_sites, steps),
+        pause_s=pause_s,
+        pause_share=simulated * pause_s / round_s,
+        rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
+        syncer_host_memory=_syncer_host_memory(question, built),
     )
 
 
@@ -226,12 +247,49 @@ def _with_steps(method: Method, steps: int) -> Method:
 
 def _memory(question: Question, method: Method) -> float:
     """Return the bytes of one replica and what belongs to it, activations left out."""
+    return sum(_replica_bytes(question, method).values())
+
+
+def _replica_bytes(question: Question, method: Method) -> dict[str, float]:
+    """Return the bytes of one replica by purpose."""
     model = question.model()
     layout = model.layout
     training = Training(workers=question.num_sites)
     unknown: dict[str, int | None] = {"cpu": None, "cuda": None}
     plan = plan_memory(layout, training, torch.device("cuda"), method=method, free=unknown)
-    return sum(plan.needs[0].sure.values()) * model.num_parameters / layout.numel
+    scale = model.num_parameters / layout.numel
+    return {purpose: size * scale for purpose, size in plan.needs[0].sure.items()}
+
+
+def _site_state(question: Question, method: Method) -> StateBytes:
+    """Return the size of what a site keeps in host memory, and of its checkpoint."""
+    sizes = _replica_bytes(question, method)
+    held = sizes["parameters"] + sizes["the method's state"]
+    return StateBytes(held, saved=held + sizes["moments"])
+
+
+def _syncer_host_memory(question: Question, method: Method) -> float | None:
+    if not method.num_syncers:
+        return None
+    model = question.model()
+    size = syncer_state_bytes(model.layout, method, question.num_sites)
+    held = size * model.num_parameters / model.layout.numel
+    return StateBytes(held, saved=held).host_memory(method.num_syncers)
+
+
+def _pause_s(question: Question, method: Method, state: StateBytes) -> float:
+    """Return the seconds that a round's exchanges and its checkpoint keep the run from training."""
+    num_exchanges = question.inner_steps if method.name in _EACH_STEP else 1
+    if method.name in _EXCHANGES_BESIDE:
+        num_exchanges = 0
+    size = question.model().num_parameters
+    has_codec = question.payload_dtype not in ("fp32", "fp64")
+    pauses = [
+        num_exchanges * exchange_s(size, site.num_gpus, has_codec=has_codec)
+        + state.checkpoint_s(site.num_gpus)
+        for site in question.sites
+    ]
+    return sum(pauses) / len(pauses) if _waits_for_nobody(method) else max(pauses)
 
 
 def estimate_or_reason(asked: tuple[Question, str, float]) -> RunEstimate | str:

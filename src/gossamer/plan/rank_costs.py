@@ -1,0 +1,48 @@
+"""What a site's ranks spend beside training: the pause at a round's end, and host memory.
+
+A site has one rank for each GPU, and each rank works on its own share of the model with one core.
+The constants are measured on a CPU, with `benchmarks/pause.py` and `benchmarks/join_costs.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+PAUSE_S_PER_PARAMETER = 1.0 / 64e6
+"""Seconds of one core for the arithmetic and the copies of one exchange in fp32."""
+
+CODEC_PAUSE_FACTOR = 1.25
+"""The factor on that time with a codec."""
+
+CHECKPOINT_COPY_BYTES_PER_S = 2e9
+"""The rate at which one core copies state for a checkpoint, which is written beside training."""
+
+TEMPORARIES_SHARE = 0.2
+"""The host memory of messages and intermediate results, as a share of that of the state."""
+
+
+@dataclass(frozen=True, slots=True)
+class StateBytes:
+    """The size of the state of a whole site, or of all syncers together.
+
+    Args:
+        held: bytes that stay in host memory.
+        saved: bytes that a checkpoint copies.
+    """
+
+    held: float
+    saved: float
+
+    def host_memory(self, num_processes: int) -> float:
+        """Return the peak host memory of each of the processes that divide this state."""
+        return ((1 + TEMPORARIES_SHARE) * self.held + self.saved) / num_processes
+
+    def checkpoint_s(self, num_processes: int) -> float:
+        """Return the seconds in which these processes copy it for a checkpoint."""
+        return self.saved / CHECKPOINT_COPY_BYTES_PER_S / num_processes
+
+
+def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:
+    """Return the seconds of arithmetic, copies and encoding for one exchange of the model."""
+    factor = CODEC_PAUSE_FACTOR if has_codec else 1.0
+    return factor * PAUSE_S_PER_PARAMETER * num_parameters / num_ranks
