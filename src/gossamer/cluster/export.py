@@ -169,12 +169,12 @@ def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tens
     if len(groups) == 1:
         model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in groups[0]})
         return
-    files = []
+    files: list[Path] = []
     for names in groups:
         model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in names})
         for path in sorted(folder.glob("model*.safetensors")):  # the next call would remove it
             files.append(path.rename(folder / f"{len(files)}.partial"))
-    weight_map = {}
+    weight_map: dict[str, str] = {}
     for number, path in enumerate(files, start=1):
         name = f"model-{number:05d}-of-{len(files):05d}.safetensors"
         weight_map |= dict.fromkeys(StoredTensors(path.rename(folder / name)), name)
