@@ -102,20 +102,25 @@ def values_reach_a_model_after_an_evaluation(address: str) -> None:
         parameter.to_local().detach().add_(1.0)
     values.take()
     assert torch.allclose(values.flat, torch.tensor(2.001))
-    assert values.flat.numel() == (26 if site.speaks else 0)
+    assert values.flat.numel() == (9 + 5 + 3 + 1 if site.speaks else 6 + 2)  # its own rows
     site.close()
 
 
 def values_reach_layers_that_are_cut_in_any_direction(address: str) -> None:
     site, model = GroupSite(dist.group.WORLD), tensor_parallel()
     values = UserParameters(model, None, site)
-    values.flat.copy_(torch.arange(float(values.flat.numel())))
+    site.meet()
+    if site.speaks:
+        values.whole.copy_(torch.arange(26.0))
+    site.meet()
     given = values.flat.clone()
     values.give()
     assert model[1].weight.to_local().shape == (1, 3 - dist.get_rank())
     state = values.state_dict()
     if site.speaks:
-        assert torch.equal(torch.cat([state[n].reshape(-1) for n in values.layout.names]), given)
+        whole = torch.cat([state[name].reshape(-1) for name in values.layout.names])
+        assert whole.tolist() == list(range(26))
+    site.meet()
     values.flat.zero_()
     values.take()
     assert torch.equal(values.flat, given)

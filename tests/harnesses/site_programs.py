@@ -82,8 +82,10 @@ def train(
     """
     model = build(worker)
     trained = spread(model, strategy)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 0.1, 1.0, 20)
+    kind = torch.optim.SGD if method.makes_own_steps else torch.optim.AdamW
+    optimizer = kind(model.parameters(), lr=0.01)
+    first_rate = 1.0 if method.makes_own_steps else 0.1  # some need a constant one
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, first_rate, 1.0, 20)
     with gm.join(
         address, method=method, model=trained, optimizer=optimizer, scheduler=scheduler,
         worker=worker, site=dist.group.WORLD if size > 1 else None, **options,
@@ -95,14 +97,19 @@ def train(
                 assert type(state["exp_avg"]) is type(next(iter(optimizer.state)).data)
             generator = torch.Generator().manual_seed(1000 * run.worker + run.steps_completed)
             inputs = torch.randn(BATCH, 6, generator=generator).chunk(size)[rank]
-            optimizer.zero_grad()
-            loss = (trained(inputs) - inputs[:, :3] - worker).square().mean()
-            loss.backward()
-            optimizer.step()
-            scheduler.step()
-            model.seen += 1
+
+            def closure(inputs: Tensor = inputs) -> Tensor:
+                optimizer.zero_grad()
+                loss = (trained(inputs) - inputs[:, :3] - worker).square().mean()
+                loss.backward()
+                model.seen += 1
+                return loss
+
+            step = closure if method.makes_own_steps else optimizer.step(closure)
+            if not method.makes_own_steps:
+                scheduler.step()
             try:
-                run.step(loss, num_samples=len(inputs))
+                run.step(step, num_samples=len(inputs))
             except Interrupted:
                 tell(worker=worker, rank=rank, error="Interrupted")
             if run.rounds_completed > completed:

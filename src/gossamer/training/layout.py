@@ -12,8 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.sharding import ShardedTensor
 
 BLOCK_VALUES = 1 << 17  # a few such pieces fit a core's cache
+# Each operation on a sharded block is a message to all ranks, and should have work for all.
+SHARDED_BLOCKS, SHARDED_BLOCK_VALUES = 32, 1 << 21
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 """Names of a module inside what `torch.compile` and activation checkpointing put around it."""
 
@@ -212,7 +215,10 @@ def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     Arithmetic in several passes then reads each block from memory once, and its temporaries have
     the size of a block. On large models that halves the time.
     """
-    if vectors[0].numel() <= BLOCK_VALUES:
+    size = BLOCK_VALUES
+    if any(isinstance(vector, ShardedTensor) for vector in vectors):
+        size = max(SHARDED_BLOCK_VALUES, -(-vectors[0].numel() // SHARDED_BLOCKS))
+    if vectors[0].numel() <= size:
         yield vectors
     else:
-        yield from zip(*(torch.split(vector, BLOCK_VALUES) for vector in vectors), strict=True)
+        yield from zip(*(torch.split(vector, size) for vector in vectors), strict=True)

@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.parameters import MasterWeights, Slots, UserParameters
-from gossamer.cluster.join.site import Site, is_same_memory
+from gossamer.cluster.join.site import Site, is_same_memory, named_parameters
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
@@ -41,20 +41,26 @@ class PointParameters(UserParameters):
         state_on: StateOn = "auto",
     ) -> None:
         super().__init__(model, master_weights, site, state_on)
-        for own, _, flat in self._parameters():
+        for own, _, flat, _ in self._parameters() if site.size == 1 else ():
             if is_same_memory(own, flat.view(own.shape)):
                 own.data = own.data.clone()
+        self._gradient_sample = torch.zeros_like(super().sample_of_copies())
+
+    def sample_of_copies(self) -> Tensor:
+        """Return some values of the first gradient, which shows if a site's processes agree."""
+        return self._gradient_sample
 
     def take_parameters(self, slots: Slots = None) -> None:
         """Do nothing: training changes no parameter of this model."""
 
     def evaluate(self, closure: Closure, points: Sequence[Tensor]) -> tuple[list[Tensor], float]:
-        """Return the closure's gradient [P] at each point, and its loss at the first one.
+        """Return the closure's gradient at each point, and its loss at the first one.
 
+        Points and gradients are this process's shares, like `flat`.
         All calls begin with the same buffers and random state, and the buffers of the first one are
         kept. Afterwards the model has the method's parameters again, also after an error.
         """
-        owns = [own for own, _, _ in self._parameters()]
+        owns = [own for own, *_ in self._parameters()]
         generators = [Generators(device) for device in dict.fromkeys(own.device for own in owns)]
         drawn = [each.states() for each in generators]
         self.take_buffers()
@@ -79,8 +85,10 @@ class PointParameters(UserParameters):
 
     def _put(self, owns: Sequence[Tensor], point: Tensor) -> None:
         """Give the model the parameters `point` [P] and the stored buffers, and no gradients."""
-        for own, slot in zip(owns, self.layout.slots, strict=True):
-            own.detach().copy_(point[slot.offset : slot.end].view(slot.shape))
+        named_parameters(self.model)  # which makes `fully_shard` drop its whole copies
+        for index, own in enumerate(owns):
+            _, part, values, _ = self._locate(own, index, point)
+            self._site.write(own, part, values)
             own.grad = None
         self._buffers.load(self.model, self.floats, self.integers)
         torch.clear_autocast_cache()  # it holds casts of the last point's weights
@@ -92,10 +100,16 @@ class PointParameters(UserParameters):
                 "run.step: the closure has left no gradient in the model; it must call "
                 "`loss.backward()`, and zero the gradients before that, not after"
             )
-        gradient = torch.zeros_like(self.flat)
-        for own, slot in zip(owns, self.layout.slots, strict=True):
-            if own.grad is not None:
-                gradient[slot.offset : slot.end].view(slot.shape).copy_(own.grad.to_dense())
+        gradient = torch.empty_like(self.flat)
+        copies = []
+        for index, own in enumerate(owns):
+            grad = torch.zeros_like(own) if own.grad is None else own.grad
+            grad = grad.to_dense() if grad.is_sparse else grad
+            _, part, values, _ = self._locate(own, index, gradient)
+            values.copy_(self._site.read(grad, part))
+            copies += [] if hasattr(own, "to_local") else [grad]
+        if self._site.size > 1 and not self._gradient_sample.any():
+            self._gradient_sample = self._sample_of(copies)
         return gradient
 
 
@@ -140,6 +154,8 @@ class ClosureEngine(UserEngine):
     _schedulers: Schedulers
     _points: Sequence[Tensor] = ()
     _sums: Sequence[Tensor] = ()  # of the turn's gradients at each point
+    _own_points: Sequence[Tensor] = ()  # this process's shares of both, during the turn
+    _own_sums: Sequence[Tensor] = ()
     _announced_rate: float | None = None  # what the method was told of the next step
     _hooks: Sequence[RemovableHandle] = ()
     _begins_again = False  # the run has gone back to its first step
@@ -221,7 +237,7 @@ class ClosureEngine(UserEngine):
 
     def step_with(self, closure: Closure, num_samples: int) -> bool:
         """Add the gradients of one batch, and continue as `step` does."""
-        points = self._points
+        points = self._own_points
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
             return self.step(math.nan, num_samples)
         if self._begins_again and self._schedule is not None:
@@ -237,12 +253,23 @@ class ClosureEngine(UserEngine):
         gradients, loss = self.values.evaluate(closure, points)
         self._announced_rate = None
         if self._left == self._num_steps:
-            self._sums = gradients
+            self._own_sums = gradients
         else:
-            for total, gradient in zip(self._sums, gradients, strict=False):  # none after the end
+            for total, gradient in zip(self._own_sums, gradients, strict=True):
                 total.add_(gradient)
         del points, gradients  # `step` may wait for a whole exchange
         return self.step(loss, num_samples)
+
+    def _begin_turn(self, command: dict[str, Any]) -> None:
+        super()._begin_turn(command)
+        self._own_points = self.site.divide([(p, self.values.shapes) for p in self._points])
+
+    def _end_turn(self) -> None:
+        sums = [self.site.combine(total, self.values.shapes) for total in self._own_sums]
+        self._sums = sums if self.site.speaks else ()
+        self._own_points = self._own_sums = ()
+        del sums
+        super()._end_turn()
 
     def _load_state(self, command: dict[str, Any]) -> None:
         super()._load_state(command)

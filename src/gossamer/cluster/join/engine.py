@@ -87,7 +87,7 @@ class UserEngine:
         self.replica = Replica(
             worker=0,
             layout=self.layout,
-            parameters=self.values.flat,
+            parameters=self.values.whole,
             buffers=self.values.floats,
             counters=self.values.integers,
             optimizer=self._moments,
@@ -172,7 +172,7 @@ class UserEngine:
             replica.schedule = dict(self._first_schedule)
             if self._moments is not None:
                 self._moments.load_state_tensors({})
-        return self.values.flat.unsqueeze(0), [replica]
+        return replica.parameters.unsqueeze(0), [replica]
 
     def train(
         self, replica: Replica, num_steps: int, on_step: Callable[[], None] | None = None
@@ -182,7 +182,7 @@ class UserEngine:
         Raises `ConfigError` if the optimizer has overwritten the average of the workers.
         """
         report = self._train(Asked("train", num_steps, on_step or (lambda: None)))
-        self._check_finite([self.values.flat])
+        self._check_finite([replica.parameters])
         return report
 
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
@@ -191,7 +191,7 @@ class UserEngine:
 
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
         """See `gossamer.cluster.job.PartsEngine`. Raises `NonFiniteError`."""
-        flat = self.values.flat
+        flat = self.replica.parameters
         slots = None if slices is None else self.layout.slots_in(slices)
         self._ask(Asked("refresh", slots=slots, to_write=to_write))
         self._check_finite([flat] if slices is None else [flat[part] for part in slices])
@@ -229,7 +229,7 @@ class UserEngine:
     def scratch(self) -> Tensor:
         """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
         if self._scratch is None:
-            self._scratch = torch.empty_like(self.values.flat)
+            self._scratch = torch.empty_like(self.replica.parameters)
         return self._scratch
 
     def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Tensor:
@@ -259,6 +259,7 @@ class UserEngine:
         self.replica.model = self.values.about()
         self._steps = StepCheck()
         finish_queued(self.values.device)
+        self.site.meet()
 
     def close(self) -> None:
         """Stop watching the user's loop."""
@@ -399,6 +400,7 @@ class UserEngine:
     def _answer(self, value: object) -> None:
         """Answer the network thread, which may use another stream of the device."""
         finish_queued(self.values.device)
+        self.site.meet()  # it is about to use the shares of all processes
         self._turns.answer(value)
 
     def _next_command(self) -> dict[str, Any]:

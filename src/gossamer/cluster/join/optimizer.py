@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gossamer.cluster.join.site import ALONE, Site, named_parameters
+from gossamer.cluster.join.site import ALONE, Site, named_parameters, whole_of
 from gossamer.errors import ConfigError
 from gossamer.training.plain_values import (
     SCHEDULED,
@@ -116,23 +116,22 @@ class UserOptimizer:
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
-        """Return this process's share of moments and counters, not copied from their device.
+        """Return moments and counters, not copied; of a site on its first process (`whole_of`).
 
         The result is empty if `check` has warned.
         """
         if self._is_unsendable:
             return {}
         kept = {name: value for _, name, value in self._values()}
-        return with_plain_values(
-            {
-                name: self._whole(value) if isinstance(value, Tensor) else value
-                for name, value in kept.items()
-            }
-        )
-
-    def _whole(self, value: Tensor) -> Tensor:
-        share = self._site.read(value, self._site.share(value.numel()))
-        return share.view(value.shape) if share.numel() == value.numel() else share
+        tensors = {name: value for name, value in kept.items() if isinstance(value, Tensor)}
+        own_forms = repr(forms_of(tensors))
+        differs = own_forms != self._site.broadcast(lambda: {"forms": own_forms})["forms"]
+        is_alike = not self._site.sum([differs])[0]  # otherwise the first process's state counts
+        for name, value in tensors.items():
+            if is_alike or hasattr(value, "to_local"):
+                kept[name] = whole_of(self._site, value)
+        self._site.meet()
+        return with_plain_values(kept)
 
     def load_state_tensors(
         self,
@@ -150,9 +149,10 @@ class UserOptimizer:
         """
         named: dict[str, Any] = {}
         trained = self._trained()
-        for name, shape, dtype in forms_of(tensors) if forms is None else forms:
-            value = tensors.get(name, torch.empty(0, dtype=getattr(torch, dtype), device="cpu"))
-            value = value.clone() if copy else value
+        forms = forms_of(tensors) if forms is None else forms
+        wholes = [(tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.speaks]
+        for (name, shape, _), share in zip(forms, self._site.divide(wholes), strict=True):
+            value = share.clone() if copy else share
             number, of, _ = _parts(name)
             like = trained[number].get(of) if number < len(trained) else None
             named[name] = self._site.hold(value, torch.Size(shape), like)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,7 +11,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.site import ALONE, Site, is_same_memory, local_part, named_parameters
+from gossamer.cluster.join.site import (
+    ALONE,
+    Site,
+    is_same_memory,
+    local_part,
+    named_parameters,
+    share_of,
+    whole_of,
+)
 from gossamer.cluster.join.state_device import StateOn, choose_state_device
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError
@@ -30,18 +39,21 @@ class TensorRange(NamedTuple):
     own: Tensor
     part: slice  # of the tensor's elements
     flat: Tensor
+    shape: tuple[int, ...]  # of the parameter, of which `own` may be a flat copy
 
 
 class UserParameters:
     """Copies a model's values from and to flat vectors, which hold this process's share of them.
 
-    Parameters on the CPU become views of the flat vector if they have its type and this process has
-    all of their elements. The parameter objects stay, so optimizers keep working. The user may move
-    or cast the model later, or replace its parameters: they are looked up each time.
+    In a site of one process, parameters on the CPU become views of the flat vector if they have its
+    type. The parameter objects stay, so optimizers keep working. The user may move or cast the
+    model later, or replace its parameters: they are looked up each time.
 
     Each process of a site has one, and calls the same methods in the same order.
 
     Attributes:
+        flat: this process's shares of the parameters, one behind the other.
+        whole: the flat vector of the site; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
     """
 
@@ -57,32 +69,36 @@ class UserParameters:
         self._site = site
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
-        self._share = site.share(self.layout.numel)
-        numel, dtype = self._share.stop - self._share.start, self.layout.dtype
+        self.shapes = tuple(slot.shape for slot in self.layout.slots)
+        self._shares = [share_of(site, shape) for shape in self.shapes]
+        sizes = (share.stop - share.start for share in self._shares)
+        self._offsets = list(itertools.accumulate(sizes, initial=0))
+        numel, dtype = self._offsets[-1], self.layout.dtype
         trained = [own for own in self.model.parameters() if own.requires_grad]
         self.device, self.device_note = choose_state_device(
             state_on, trained, numel * dtype.itemsize, site
         )
         self.flat = torch.empty(numel, dtype=dtype, device=self.device)
-        self.floats = self.flat.new_empty(self._buffers.num_floats, dtype=self._buffers.dtype)
-        self.integers = self.flat.new_empty(self._buffers.num_integers, dtype=torch.int64)
+        self.whole = site.combine(self.flat, self.shapes)
+        small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
+        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
+        self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
         self.read()
-        for own, _, flat in self._parameters():
-            is_whole = flat.numel() == own.numel() and not hasattr(own, "to_local")
-            if is_whole and own.is_cpu and flat.is_cpu and own.dtype is flat.dtype:
+        for own, _, flat, _ in self._parameters() if site.size == 1 else ():
+            is_plain = own.is_cpu and not hasattr(own, "to_local")
+            if is_plain and flat.is_cpu and own.dtype is flat.dtype:
                 own.data = _with_own_storage(flat).view(own.shape)
 
     def read(self) -> None:
         """Copy the model's values to the flat vectors, as before the first step."""
-        for own, part, flat in self._parameters():
+        for own, part, flat, _ in self._parameters():
             flat.copy_(self._site.read(own, part))
         self.take_buffers()
 
-    def _locate(self, own: Tensor, slot: Slot) -> TensorRange:
-        first = self._share.start
-        start, stop = (min(max(edge, first), self._share.stop) for edge in (slot.offset, slot.end))
-        part = slice(start - slot.offset, stop - slot.offset) if start < stop else slice(0, 0)
-        return TensorRange(own, part, self.flat[start - first : stop - first])
+    def _locate(self, own: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
+        """Return a slot's range in `flat`, a vector like this process's own and by default that."""
+        values = (self.flat if flat is None else flat)[slice(*self._offsets[index : index + 2])]
+        return TensorRange(own, self._shares[index], values, self.shapes[index])
 
     def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
         """Yield each of these parameters as the model has it now.
@@ -98,7 +114,7 @@ class UserParameters:
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
             if slots is None or index in slots:
-                yield self._locate(own, slot)
+                yield self._locate(own, index)
         for name, parameter in named.items():
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
@@ -120,28 +136,28 @@ class UserParameters:
                     f"floating-point copy of a trained parameter; the names are those of "
                     f"`model.named_parameters()`"
                 )
-            index, slot = known[name]
+            index, _ = known[name]
             if slots is None or index in slots:
-                yield self._locate(copy, slot)
+                yield self._locate(copy, index)
 
     def is_shared(self) -> bool:
         """Return whether all of the model's parameters are views of the flat vector."""
         return self._site.size == 1 and all(
-            is_same_memory(own, flat.view(own.shape)) for own, _, flat in self._parameters()
+            is_same_memory(own, flat.view(own.shape)) for own, _, flat, _ in self._parameters()
         )
 
     def rounded(self) -> set[int]:
         """Return the slots whose parameters have fewer bits in the model than in the vector."""
-        sizes = [own.dtype.itemsize for own, _, _ in self._parameters()]
+        sizes = [own.dtype.itemsize for own, *_ in self._parameters()]
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
     def sample(self, slots: Slots = None) -> Tensor:
         """Return some values of this process's part of each of these parameters."""
-        return self._sample_of([own for own, _, _ in self._parameters(slots)])
+        return self._sample_of([own for own, *_ in self._parameters(slots)])
 
     def sample_of_copies(self) -> Tensor:
         """Return some values of the parameters that are not sharded over the site."""
-        owns = [own for own, _, _ in self._parameters()]
+        owns = [own for own, *_ in self._parameters()]
         return self._sample_of([own for own in owns if not hasattr(own, "to_local")])
 
     def _sample_of(self, parameters: Sequence[Tensor]) -> Tensor:
@@ -150,15 +166,14 @@ class UserParameters:
         return torch.cat([self.flat.new_empty(0), *few])
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the model's whole tensors by name; on a site's first process only."""
-        named: dict[str, Tensor] = {}
-        for name, own in self.model.state_dict().items():
-            if not isinstance(own, Tensor):  # a module may store other things there
-                continue
-            values = self._site.read(own, self._site.share(own.numel())).cpu()
-            if values.numel() == own.numel():
-                named[plain_name(name)] = values.view(own.shape)
-        return named
+        """Return the model's tensors by name, on a site's first process; see `whole_of`."""
+        named = {
+            plain_name(name): whole_of(self._site, own)
+            for name, own in self.model.state_dict().items()
+            if isinstance(own, Tensor)  # a module may store other things there
+        }
+        self._site.meet()
+        return {name: whole.cpu() for name, whole in named.items()} if self._site.speaks else {}
 
     def about(self) -> dict[str, str]:
         """Return the description of the model that must be equal on all workers; see `Replica`.
@@ -174,25 +189,30 @@ class UserParameters:
         exchanged = set(self.layout.names)
         for raw, frozen in self.model.named_parameters():
             if (name := plain_name(raw)) not in exchanged:
-                values = self._site.read(frozen, self._site.share(frozen.numel()))
-                values = values.bfloat16() if values.is_floating_point() else values
-                about[f"frozen parameter {name!r}"] = f"of checksum {checksum(values):016x}"
+                about[f"frozen parameter {name!r}"] = f"of checksum {self._checksum(frozen):016x}"
         return about
+
+    def _checksum(self, frozen: Tensor) -> int:
+        """Return the checksum of a frozen parameter, on a site's first process."""
+        values = whole_of(self._site, frozen)
+        self._site.meet()
+        if not self._site.speaks:
+            return 0
+        return checksum(values.bfloat16() if values.is_floating_point() else values)
 
     def give(self, slots: Slots = None) -> None:
         """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
-        for own, part, flat in (*self._parameters(slots), *self._masters(slots)):
-            self._site.write(own, part, flat)
+        for own, part, flat, shape in (*self._parameters(slots), *self._masters(slots)):
+            self._site.write(own, part, flat, shape)
         self._buffers = self._buffers.moved_with(self.model)
         for vector in (self.floats, self.integers):
-            if vector.numel():
-                self._site.write(vector, self._site.share(vector.numel()), vector)
+            self._site.copy_first(vector)
         self._buffers.load(self.model, self.floats, self.integers)
 
     def part_from_model(self) -> None:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
         first = self.flat.data_ptr()
-        owns = [local_part(own) for own, _, _ in self._parameters()]
+        owns = [local_part(own) for own, *_ in self._parameters()]
         on_cpu = [own for own in owns if own.is_cpu and self.flat.is_cpu]  # others share no memory
         if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
             self.flat = self.flat.clone()
@@ -208,7 +228,7 @@ class UserParameters:
         For weights with fewer bits than the flat vector, their change is added to it: it keeps the
         digits that they cannot hold, so that small outer updates add up.
         """
-        for own, part, flat in self._parameters(slots):
+        for own, part, flat, _ in self._parameters(slots):
             now = self._site.read(own, part)
             if is_same_memory(now, flat):
                 continue
@@ -216,8 +236,8 @@ class UserParameters:
                 flat.add_(now.to(flat.device).to(flat.dtype).sub_(flat.to(now.dtype)))
             else:
                 flat.copy_(now)
-        for copy, part, flat in self._masters(slots):
-            flat.copy_(self._site.read(copy, part))
+        for copy, part, flat, shape in self._masters(slots):
+            flat.copy_(self._site.read(copy, part, shape))
 
     def take_buffers(self) -> None:
         """Copy the model's buffers to their flat vectors."""

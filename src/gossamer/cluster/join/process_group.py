@@ -9,23 +9,27 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gossamer import sharding
 from gossamer.cluster.join.site import (
     ALONE,
+    Shapes,
     Site,
     described,
-    is_same_memory,
     local_part,
     placed,
     raisable,
+    share_of,
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
+from gossamer.sharding.placement import Placement, rows_of_rank
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -76,6 +80,11 @@ def _connecting() -> Iterator[None]:
         waiting.cancel()
 
 
+@lru_cache(maxsize=256)
+def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
+    return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
+
+
 class GroupSite:
     """The processes of a process group; its first one speaks for the site. See `Site`.
 
@@ -83,7 +92,10 @@ class GroupSite:
     the other sites sends a keepalive at short intervals, and no watchdog ends a long wait. If a
     process dies, its connections close, which ends the wait of the others.
 
-    Parameters are sent through the group that trains them, one at a time.
+    A third group carries the operations on sharded vectors, which other threads do at any time.
+
+    With `fully_shard` over the whole site a process's share of a tensor is its own shard, and
+    nothing is sent. Other tensors pass through the group that trains them, one at a time.
     """
 
     sign_every_s: float | None = SIGN_EVERY_S
@@ -92,56 +104,125 @@ class GroupSite:
         self._group = group
         self._ranks = dist.get_process_group_ranks(group)
         self.size = len(self._ranks)
-        self.speaks = dist.get_rank() == self._ranks[0]
+        self._rank = self._ranks.index(dist.get_rank())
+        self.speaks = self._rank == 0
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.
         self._is_everybody = self.size == dist.get_world_size()
         with _connecting():
-            self._control: dist.ProcessGroup | None = dist.new_group(
-                self._ranks,
-                timeout=timedelta(seconds=LONGEST_BUSY_S),
-                backend="gloo",
-                use_local_synchronization=not self._is_everybody,
-            )
+            self._control: dist.ProcessGroup | None = self._new_group()
+            self._for_shards = self._new_group()
+        self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
         self._checked: set[DeviceMesh] = set()  # membership tests only
 
-    def share(self, numel: int) -> slice:
-        return slice(0, numel if self.speaks else 0)
+    def _new_group(self) -> dist.ProcessGroup:
+        group: dist.ProcessGroup = dist.new_group(
+            self._ranks,
+            timeout=timedelta(seconds=LONGEST_BUSY_S),
+            backend="gloo",
+            use_local_synchronization=not self._is_everybody,
+        )
+        return group
+
+    def share(self, numel: int, width: int = 1) -> slice:
+        return rows_of_rank((numel // max(width, 1), width), self._rank, self.size)
+
+    def _holds_share(self, own: Tensor, shape: Sequence[int] | None = None) -> bool:
+        """Return whether each process's part of a tensor is its share; the same on all."""
+        from torch.distributed.tensor import DTensor, Shard  # takes a while to import
+
+        if not isinstance(own, DTensor) or tuple(shape or own.shape) != tuple(own.shape):
+            return False
+        mesh = own.device_mesh
+        cuts = [cut for cut, size in zip(own.placements, mesh.shape, strict=True) if size > 1]
+        is_by_rows = len(cuts) == 1 and type(cuts[0]) is Shard and cuts[0].is_shard(0)
+        return is_by_rows and mesh.mesh.flatten().tolist() == self._ranks
 
     @torch.no_grad()
-    def read(self, own: Tensor, part: slice) -> Tensor:
-        from torch.distributed.tensor import DTensor  # takes a while to import
+    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+        from torch.distributed.tensor import DTensor
 
-        if isinstance(own, DTensor):
-            mesh, placements = own.device_mesh, own.placements
-            self._check(mesh)
-            local = own.to_local()
-            if local.device.type != mesh.device_type:  # offloaded to host memory
-                local = local.to(mesh.device_type)
-            shape, stride = own.shape, own.stride()
-            own = DTensor.from_local(
-                local, mesh, placements, run_check=False, shape=shape, stride=stride
-            ).full_tensor()
-        return own.data.reshape(-1)[part]
+        if not isinstance(own, DTensor):
+            return own.data.reshape(-1)[part]
+        local = local_part(own)
+        if self._holds_share(own, shape):
+            return local.reshape(-1)
+        mesh, placements = own.device_mesh, own.placements
+        self._check(mesh)
+        if local.device.type != mesh.device_type:  # offloaded to host memory
+            local = local.to(mesh.device_type)
+        whole = DTensor.from_local(
+            local, mesh, placements, run_check=False, shape=own.shape, stride=own.stride()
+        ).full_tensor()
+        return whole.data.reshape(-1)[part].clone()  # a view would keep all of it
 
     @torch.no_grad()
-    def write(self, own: Tensor, part: slice, values: Tensor) -> None:
+    def write(
+        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+    ) -> None:
         target = local_part(own)
-        is_direct = target.shape == own.shape and target.is_contiguous()
-        whole = target if is_direct else torch.empty(own.shape, dtype=own.dtype, device=own.device)
-        flat = whole.view(-1)
-        if self.speaks and not is_same_memory(flat[part], values):
-            flat[part].copy_(values)
-        self._broadcast_tensor(flat)
-        if not is_direct:
-            target.copy_(local_part(placed(whole, own)))
+        if self._holds_share(own, shape):
+            target.copy_(values.view(target.shape))
+            return
+        # Shares are of one length, but for the last ones.
+        longest = rows_of_rank(shape or own.shape, 0, self.size).stop
+        padded = target.new_empty(self.size, longest)
+        share = target.new_zeros(longest)
+        share[: values.numel()].copy_(values)
+        if longest:
+            with self._peers_alive():
+                dist.all_gather(
+                    list(padded.view(torch.uint8)), share.view(torch.uint8), self._group_for(share)
+                )
+        whole = padded.view(-1)[: own.numel()].view(own.shape)
+        target.copy_(local_part(placed(whole, own)))
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
+        from torch.distributed.tensor import DTensor
+
+        if isinstance(like, DTensor) and shape == like.shape and self._holds_share(like):
+            local = values.to(like.device).view(local_part(like).shape)
+            mesh, placements = like.device_mesh, like.placements
+            return DTensor.from_local(
+                local, mesh, placements, run_check=False, shape=shape, stride=like.stride()
+            )
         is_counter = like is None or (shape.numel() == 1 and shape != like.shape)
         device = "cpu" if like is None or is_counter else like.device
         whole = torch.empty(shape, dtype=values.dtype, device=device)
-        self.write(whole, self.share(whole.numel()), values.reshape(-1))
+        self.write(whole, share_of(self, shape), values.reshape(-1))
         return placed(whole, like)
+
+    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+        shard = sharding.Shard(_placement_of(shapes, self.size), shares)
+        return sharding.adopted(self._shard_group(shares.device), shard)
+
+    def _shard_group(self, device: torch.device) -> sharding.ShardGroup:
+        if self._shards is None:
+            self._shards = sharding.ShardGroup(self._for_shards)
+            self._shards.device = device
+        return self._shards
+
+    def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
+        group = self._shard_group(torch.device("cpu"))
+        handles: list[sharding.ShardedTensor] = []  # keep the values until all have them
+
+        def place() -> dict[str, Any]:
+            for whole, shapes in wholes:
+                handles.append(sharding.placed(group, whole, _placement_of(shapes, self.size)))
+            return {"references": [handle.reference for handle in handles]}
+
+        shares = [group.shard(each).local for each in self.broadcast(place)["references"]]
+        self.meet()
+        return shares
+
+    def copy_first(self, vector: Tensor) -> None:
+        self._broadcast_tensor(vector)
+
+    def meet(self) -> None:
+        self.sum([0.0])
+
+    def _group_for(self, tensor: Tensor) -> dist.ProcessGroup | None:
+        return self._control if tensor.is_cpu else self._group
 
     def _check(self, mesh: DeviceMesh) -> None:
         """Raise `ConfigError` where processes of other sites hold a part of the model."""
@@ -157,7 +238,7 @@ class GroupSite:
     def _broadcast_tensor(self, flat: Tensor) -> None:
         """Broadcast a contiguous tensor from the process that speaks to the site's others."""
         if flat.numel():
-            group = self._control if flat.device.type == "cpu" else self._group
+            group = self._group_for(flat)
             with self._peers_alive():
                 dist.broadcast(flat.view(torch.uint8), src=self._ranks[0], group=group)
 
@@ -193,9 +274,13 @@ class GroupSite:
         return total.tolist()
 
     def close(self) -> None:
+        if self._shards is not None:
+            self._shards.close()
         # A program without `run.finish` may have destroyed all groups before its end.
         if self._control is not None and self._is_everybody and dist.is_initialized():
             dist.destroy_process_group(self._control)
+            dist.destroy_process_group(self._for_shards)
+            del self._for_shards
             self._control = None
 
     @contextmanager

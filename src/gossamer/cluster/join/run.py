@@ -149,8 +149,8 @@ def join(
             if this is needed and missing.
         predict: function that returns the model's logits on a fixed batch, for methods that compare
             predictions.
-        site: process group that trains the model. Its first process communicates with the
-            coordinator and the other sites, writes to `folder` and calls `events`.
+        site: process group that trains the model. Each of its processes keeps and exchanges a part
+            of the model. The first one communicates with the coordinator, and calls `events`.
         seed: the run's seed, the same as the coordinator's.
         worker: index of this worker; None: the one in the certificate, or any free one.
         listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback.
@@ -177,7 +177,7 @@ def join(
     """
     _check_method(method)
     if method.makes_own_steps:
-        _check_own_steps(method, site, master_weights, rejoin_moments)
+        _check_own_steps(method, master_weights, rejoin_moments)
     if grpc_environment.MAY_CRASH_FORKS:
         warnings.warn(
             "grpc was imported before gossamer, so processes that a data loader forks during the "
@@ -233,15 +233,8 @@ def _check_method(method: Method) -> None:
         )
 
 
-def _check_own_steps(
-    method: Method, site: object, master_weights: object, rejoin_moments: Moments
-) -> None:
+def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Moments) -> None:
     """Raise `ConfigError` for arguments that do not fit a method that makes its own steps."""
-    if site is not None:
-        raise ConfigError(
-            f"site: {method.name} takes its gradients from a closure, which works only in a worker "
-            f"of one process; leave `site=` out, and make each process a worker"
-        )
     if master_weights is not None or rejoin_moments != "donor":
         name = "rejoin_moments" if master_weights is None else "master_weights"
         raise ConfigError(

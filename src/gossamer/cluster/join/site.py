@@ -1,15 +1,16 @@
 """A site: the processes that together are one worker; a single one, or a process group.
 
-Inside a site PyTorch trains the model, in any way that the user has chosen. Only the first process
-of a site is connected to the other sites; it *speaks* for the site.
+Inside a site PyTorch trains the model, in any way that the user has chosen. The first process of a
+site is connected to the coordinator and runs the method; it *speaks* for the site.
 
-`Site.share` is the range of the flat vector that a process exchanges. To let each rank exchange its
-own range, change `share` and give each rank a connection; nothing else assumes a whole vector.
+Each process has a *share* of every tensor: some of its rows, as `fully_shard` cuts them. It keeps
+the outer state of these, and exchanges them with other sites; see `gossamer.sharding`.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -18,15 +19,17 @@ from torch import Tensor, nn
 
 import gossamer.errors
 from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.layout import plain_name
+
+Shapes = tuple[tuple[int, ...], ...]
+"""The shapes of the tensors in a flat vector."""
 
 
 class Site(Protocol):
     """The operations that the processes of a site do together.
 
-    All of them call the same methods in the same order. Each exchanges its `share` of the
-    parameters with other sites: at present that is all of them for the process that speaks, and
-    nothing for the others.
+    All of them call the same methods in the same order.
     """
 
     speaks: bool
@@ -38,22 +41,23 @@ class Site(Protocol):
     sign_every_s: float | None
     """How often the process that speaks has to send the others a keepalive; None: never."""
 
-    def share(self, numel: int) -> slice:
-        """Return the part of a flat vector that this process exchanges with other sites."""
+    def share(self, numel: int, width: int = 1) -> slice:
+        """Return this process's elements of a tensor whose rows have `width` elements."""
 
-    def read(self, own: Tensor, part: slice) -> Tensor:
-        """Return the elements `part` of a tensor that the site holds, flat.
-
-        The result may share the tensor's memory.
+    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+        """Return this process's share of a tensor that the site holds, flat; perhaps a view.
 
         Args:
             own: this process's tensor: a `DTensor`, or an ordinary one with the same values on all
                 processes.
-            part: differs between the processes.
+            part: the `share_of` a tensor of `shape`.
+            shape: by default that of `own`.
         """
 
-    def write(self, own: Tensor, part: slice, values: Tensor) -> None:
-        """Write to a tensor that the site holds; each process passes the elements `part` of it."""
+    def write(
+        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+    ) -> None:
+        """Write each process's share to a tensor that the site holds; see `read`."""
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         """Return a new tensor of the site, sharded like the parameter `like`.
@@ -61,6 +65,22 @@ class Site(Protocol):
         Args:
             values: this process's share of it.
         """
+
+    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+        """Return the flat vector that consists of all processes' `shares`, without a copy.
+
+        Only the process that speaks gets it, and may use it after the next `meet`. Vectors that are
+        made from it lie on the device of the first `shares` that the site has combined.
+        """
+
+    def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
+        """Return this process's shares, flat, of the tensors that the one that speaks passes."""
+
+    def copy_first(self, vector: Tensor) -> None:
+        """Overwrite a small vector with that of the process that speaks."""
+
+    def meet(self) -> None:
+        """Wait until all processes have called this."""
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return on all processes what `work` returns on the one that speaks, as JSON.
@@ -82,19 +102,33 @@ class LoneProcess:
     size = 1
     sign_every_s: float | None = None
 
-    def share(self, numel: int) -> slice:
+    def share(self, numel: int, width: int = 1) -> slice:
         return slice(0, numel)
 
-    def read(self, own: Tensor, part: slice) -> Tensor:
+    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
         return _whole(own).reshape(-1)[part]
 
-    def write(self, own: Tensor, part: slice, values: Tensor) -> None:
+    def write(
+        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+    ) -> None:
         target = _whole(own)
         if not is_same_memory(target, values.view(target.shape)):
             target.copy_(values.view(target.shape))
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
-        return placed(values, like)
+        return placed(values.view(shape), like)
+
+    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+        return shares
+
+    def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
+        return [whole.reshape(-1) for whole, _ in wholes]
+
+    def copy_first(self, vector: Tensor) -> None:
+        return
+
+    def meet(self) -> None:
+        return
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         return work()
@@ -107,6 +141,20 @@ class LoneProcess:
 
 
 ALONE: Site = LoneProcess()
+
+
+def share_of(site: Site, shape: Sequence[int]) -> slice:
+    """Return this process's elements of a tensor of this shape."""
+    return site.share(math.prod(shape), math.prod(shape[1:]))
+
+
+def whole_of(site: Site, own: Tensor) -> Tensor:
+    """Return a tensor that the site holds, for the process that speaks; see `Site.combine`."""
+    is_ordinary = type(own.data) is Tensor and own.layout is torch.strided and not own.is_quantized
+    if not hasattr(own, "to_local") and (own.numel() < FEW_VALUES or not is_ordinary):
+        return own.data
+    whole = site.combine(site.read(own, share_of(site, own.shape)), (tuple(own.shape),))
+    return whole.view(own.shape) if site.speaks else whole
 
 
 def local_part(own: Tensor) -> Tensor:
