@@ -212,10 +212,13 @@ class Probe:
         self._credentials = credentials
         self._notify = tell
         self._seconds = seconds
-        self._transport = GrpcTransport(worker, _RUN, listen=listen, credentials=credentials)
+        self._transport = GrpcTransport(
+            worker, _RUN, listen=listen, advertise=advertise, credentials=credentials, warn=tell
+        )
 
     async def _start(self) -> str:
-        return self._advertise or reachable(await self._transport.start())
+        address = await self._transport.start()
+        return self._advertise or reachable(address)
 
     # ------------------------------------------------------------------------------------- worker 0
 

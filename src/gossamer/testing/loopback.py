@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.net.certs import Credentials, worker_name
+from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
@@ -119,6 +122,7 @@ class _LoopbackEndpoints:
         self._rate = rate
         self._transports: list[GrpcTransport] = []
         self._links: dict[tuple[int, int], CuttableLink] = {}  # from, to
+        self._data_links: dict[tuple[int, int], CuttableLink] = {}  # to the data ports
         self._dead: list[asyncio.Task[None]] = []
 
     async def open(self) -> None:
@@ -129,6 +133,8 @@ class _LoopbackEndpoints:
                 if src != dst:
                     link = self._links[src, dst] = CuttableLink(addresses[dst])
                     self._transports[src].set_peer(dst, await link.open())
+                    self._data_links[src, dst] = CuttableLink("")
+                    await self._data_links[src, dst].open()
 
     def _transport(self, worker: int) -> GrpcTransport:
         credentials = None
@@ -141,12 +147,22 @@ class _LoopbackEndpoints:
             credentials=credentials,
             limits=self._limits,
             rate=self._rate,
+            dial=partial(self._dial, worker),
         )
+
+    def _dial(self, src: int, address: str, timeout_s: float) -> socket.socket:
+        """Connect to a data port through the link to its worker."""
+        for dst, transport in enumerate(self._transports):
+            if transport.data_address == address:
+                link = self._data_links[src, dst]
+                link.target = address
+                return dial_tcp(link.address, timeout_s)
+        raise ConnectionRefusedError("its process has ended")
 
     async def close(self) -> None:
         await asyncio.gather(*(transport.close(0.0) for transport in self._transports))
         await asyncio.gather(*self._dead)
-        for link in self._links.values():
+        for link in (*self._links.values(), *self._data_links.values()):
             await link.close()
 
     def __getitem__(self, worker: int) -> GrpcTransport:
@@ -162,8 +178,10 @@ class _LoopbackEndpoints:
         while not self._transports[dst].inbox.knows_of(src, tag):
             await asyncio.sleep(0.005)
 
-    def _links_of(self, worker: int) -> list[CuttableLink]:
-        return [link for ends, link in self._links.items() if worker in ends]
+    def _links_of(self, *workers: int) -> list[CuttableLink]:
+        """Return the links that have all of `workers` at their ends."""
+        links = (*self._links.items(), *self._data_links.items())
+        return [link for ends, link in links if set(workers) <= set(ends)]
 
     async def kill(self, worker: int) -> None:
         for link in self._links_of(worker):
@@ -180,6 +198,7 @@ class _LoopbackEndpoints:
         for (src, dst), link in self._links.items():
             if worker in (src, dst):
                 link.lead_to(address if dst == worker else link.target)
+                self._data_links[src, dst].lead_to("")
             if src == worker:
                 transport.set_peer(dst, link.address)
         for other in range(self._num_workers):
@@ -187,12 +206,12 @@ class _LoopbackEndpoints:
                 self._transports[other].peer_back(worker)
 
     def cut(self, first: int, second: int) -> None:
-        self._links[first, second].cut()
-        self._links[second, first].cut()
+        for link in self._links_of(first, second):
+            link.cut()
 
     def restore(self, first: int, second: int) -> None:
-        self._links[first, second].restore()
-        self._links[second, first].restore()
+        for link in self._links_of(first, second):
+            link.restore()
 
 
 class LoopbackHarness:

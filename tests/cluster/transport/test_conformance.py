@@ -14,7 +14,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.testing.conformance import CHECKS
 from gossamer.testing.conformance_letters import LETTER_CHECKS
 from gossamer.testing.harness import Harness, LetterHarness
-from gossamer.testing.loopback import LoopbackHarness
+from gossamer.testing.loopback import KEEPALIVE_S, LoopbackHarness
 from gossamer.testing.namespaced import NamespaceHarness, namespaced
 from gossamer.testing.namespaces import missing
 from gossamer.testing.simulated import SimHarness
@@ -45,6 +45,7 @@ WORLDS = (
     "simulated with latency",
     "loopback",
     "loopback with TLS",
+    "data path with TLS",
     pytest.param("namespaces with TLS", marks=pytest.mark.processes),
 )
 
@@ -55,11 +56,13 @@ MANY_MESSAGES = (
 )  # fmt: skip
 
 
-def loopback(check: Callable[..., None], certs: Path | None) -> LoopbackHarness:
+def loopback(
+    check: Callable[..., None], certs: Path | None, chunked_max: float = Limits.chunked_max
+) -> LoopbackHarness:
     """Return a harness; among many messages a busy machine is silent for longer than a second."""
-    is_patient = check.__name__ in MANY_MESSAGES
+    keepalive_s = 30.0 if check.__name__ in MANY_MESSAGES else KEEPALIVE_S
     return LoopbackHarness(
-        certs, Limits(keepalive=30.0, untaken_max=500_000.0) if is_patient else None
+        certs, Limits(keepalive=keepalive_s, untaken_max=500_000.0, chunked_max=chunked_max)
     )
 
 
@@ -74,6 +77,8 @@ def harness(
         return loopback(check, None)
     if request.param == "loopback with TLS":
         return loopback(check, certs)
+    if request.param == "data path with TLS":
+        return loopback(check, certs, chunked_max=0)
     return SimHarness(latency_s=0.02 if "latency" in request.param else 0.0)
 
 
@@ -83,11 +88,15 @@ def test_the_rules_hold(check: Callable[[Harness], None], harness: Harness) -> N
 
 
 @pytest.mark.parametrize("check", LETTER_CHECKS, ids=lambda check: check.__name__)
-@pytest.mark.parametrize("world", ["simulated", "simulated with latency", "loopback with TLS"])
+@pytest.mark.parametrize(
+    "world", ["simulated", "simulated with latency", "loopback with TLS", "data path with TLS"]
+)
 def test_the_rules_of_letters_hold(
     check: Callable[[LetterHarness], None], world: str, certs: Path
 ) -> None:
     if world == "loopback with TLS":
         check(loopback(check, certs))
+    elif world == "data path with TLS":
+        check(loopback(check, certs, chunked_max=0))
     else:
         check(SimHarness(latency_s=0.02 if "latency" in world else 0.0))

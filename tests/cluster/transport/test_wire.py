@@ -125,7 +125,7 @@ def changed(offset: int, layout: str, value: int) -> bytes:
     [
         (changed(-6, ">I", 0x47455420), Reason.PROTOCOL),  # "GET "
         (changed(-2, ">H", 2), Reason.PROTOCOL),  # another version
-        (changed(0, ">B", 8), Reason.MALFORMED),  # an unknown flag
+        (changed(0, ">B", 16), Reason.MALFORMED),  # an unknown flag
         (changed(0, ">B", 4), Reason.MALFORMED),  # a letter without a note
         (changed(1, ">B", 0), Reason.MALFORMED),  # unknown dtypes
         (changed(1, ">B", 200), Reason.MALFORMED),
@@ -155,7 +155,7 @@ def test_an_empty_tensor_cannot_have_an_absurd_shape() -> None:
 
 
 def test_another_version_is_told_which() -> None:
-    with pytest.raises(Refused, match="protocol version 2 here meets 4 there"):
+    with pytest.raises(Refused, match="protocol version 2 here meets 5 there"):
         wire.parse_header(changed(-2, ">H", 2))
 
 

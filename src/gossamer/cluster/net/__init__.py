@@ -1,8 +1,8 @@
 """Addresses, certificates and gRPC connections, for the transport and the coordinator alike.
 
 `addresses` parses and probes HOST:PORT. `certs` issues and loads the certificates for mutual TLS,
-with `revocations` and `expiry`. `channels` opens gRPC channels and servers, and `tls_diagnosis`
-finds out why a secure connection fails.
+with `revocations` and `expiry`. `channels` opens gRPC channels and servers, `sockets` plain
+connections for threads, and `tls_diagnosis` finds out why a secure connection fails.
 
 This is the lowest layer of `cluster`: it may import `runtime` and the layers below that.
 """

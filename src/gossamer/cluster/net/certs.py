@@ -13,6 +13,8 @@ import ipaddress
 import logging
 import os
 import re
+import ssl
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -456,6 +458,17 @@ class Credentials:
     def for_channel(self) -> grpc.ChannelCredentials:
         """Return credentials to connect with."""
         return grpc.ssl_channel_credentials(self.ca, self.key, self.certificate)
+
+    def for_socket(self, *, accepts: bool) -> ssl.SSLContext:
+        """Return the same for Python's own TLS, to listen or to connect with. Raises `OSError`."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=self.ca.decode())
+        with tempfile.TemporaryDirectory() as folder:  # which nobody else can read
+            path = Path(folder) / "own.pem"
+            _write_new(path, self.key + b"\n" + self.certificate, 0o600)
+            context.load_cert_chain(path)
+        return context
 
 
 @dataclass(frozen=True)

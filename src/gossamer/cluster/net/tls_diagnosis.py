@@ -7,10 +7,7 @@ from a coordinator that is down. Python's own TLS reports which it is.
 from __future__ import annotations
 
 import asyncio
-import os
 import ssl
-import tempfile
-from pathlib import Path
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
@@ -69,17 +66,11 @@ def _wants_tls(address: str) -> str:
 
 
 def _context(credentials: Credentials | None) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # the default reads the system's authorities
-    context.set_alpn_protocols(["h2"])
     if credentials is None:  # to find out whether the other end speaks TLS at all
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-        return context
-    context = ssl.create_default_context(cadata=credentials.ca.decode())
+    else:
+        context = credentials.for_socket(accepts=False)
     context.set_alpn_protocols(["h2"])
-    with tempfile.TemporaryDirectory() as folder:  # which nobody else can read
-        path = Path(folder) / "own.pem"
-        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            file.write(credentials.key + b"\n" + credentials.certificate)
-        context.load_cert_chain(path)
     return context

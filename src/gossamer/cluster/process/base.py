@@ -311,6 +311,7 @@ class Process(Participant):
             self.peer_id,
             status.run_id,
             listen=link.listen,
+            advertise=link.advertise,
             credentials=link.credentials,
             rate=link.rate,
             delay_s=link.delay_s,
@@ -318,6 +319,7 @@ class Process(Participant):
             num_workers=self.job.training.workers,
             num_syncers=self.job.method.num_syncers,
             copier=self._copier,
+            warn=self._warn,
         )
         self._peers = Peers(
             self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})

@@ -2,7 +2,8 @@
 
 Each message is one stream to the receiver's server (`wire` has the frames). Control messages have a
 connection of their own, so that they never queue behind payload. Received bytes are bounded: a peer
-whose messages nobody takes is not read from, and gRPC's flow control holds it back.
+whose messages nobody takes is not read from, and gRPC's flow control holds it back. The bytes
+of large payloads bypass gRPC (`data_path`).
 
 A worker knows its peers by their certificates. Without certificates everything stays on loopback.
 
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -27,7 +29,9 @@ from torch import Tensor
 from gossamer.cluster.net.certs import Credentials, peer_name, protected_address
 from gossamer.cluster.net.channels import new_server
 from gossamer.cluster.net.revocations import newer_editions
+from gossamer.cluster.net.sockets import Dial, dial_tcp
 from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.inbox import Inbox
 from gossamer.cluster.transport.letters import LetterInbox, LetterOutbox
 from gossamer.cluster.transport.limits import Limits
@@ -43,6 +47,7 @@ from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
 
+_log = logging.getLogger(__name__)
 _RPCS_MAX = 4096
 _STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
 _SERVER_STOP_S = 0.5
@@ -55,6 +60,7 @@ class GrpcTransport(Transport, Mail):
         worker: this process's peer id.
         run_id: of the run; messages of another are refused.
         listen: "host:port" to listen on; port 0 takes a free one.
+        advertise: the address that peers are given, if that is another.
         credentials: this process's certificate; None only if `listen` and all peers are on
             loopback.
         limits: bounds on what peers may send.
@@ -62,6 +68,8 @@ class GrpcTransport(Transport, Mail):
         delay_s: one-way delay to imitate.
         num_workers, num_syncers: of the run, see `peer_name`.
         copier: copies payloads from and to a device; None: they are in host memory.
+        dial: opens the connections of the data path.
+        warn: tells the user of a problem that only slows the run.
 
     Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
     methods in the event loop's thread.
@@ -74,12 +82,15 @@ class GrpcTransport(Transport, Mail):
         *,
         listen: str,
         credentials: Credentials | None,
+        advertise: str | None = None,
         limits: Limits | None = None,
         rate: float | None = None,
         delay_s: float = 0.0,
         num_workers: int | None = None,
         num_syncers: int | None = None,
         copier: Copier | None = None,
+        dial: Dial = dial_tcp,
+        warn: Callable[[str], object] = _log.warning,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
@@ -106,8 +117,16 @@ class GrpcTransport(Transport, Mail):
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
+        self._data_path = DataPath(
+            worker, listen, advertise, credentials, self._limits, self._up, self._down, dial, warn
+        )
         self._sender = Sender(
-            self._limits.keepalive, delay_s, self._up, self.counters, self._keep_until_done
+            self._limits.keepalive,
+            delay_s,
+            self._up,
+            self.counters,
+            self._data_path,
+            self._keep_until_done,
         )
         self._server: aio.Server | None = None
         self._link_watcher: asyncio.Task[None] | None = None
@@ -133,6 +152,7 @@ class GrpcTransport(Transport, Mail):
             self._credentials is not None,
             self._name_of,
             self._peer,
+            self._data_path,
             self._copier,
         )
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
@@ -152,6 +172,7 @@ class GrpcTransport(Transport, Mail):
             handshake_s=limits.header_timeout,
             carries_payload=True,
         )
+        self._data_path.address = address
         await server.start()
         self._server = server
         self._link_watcher = asyncio.get_running_loop().create_task(self._watch_links())
@@ -183,6 +204,7 @@ class GrpcTransport(Transport, Mail):
             await peer.close()
         if self._server is not None:
             await self._server.stop(_SERVER_STOP_S)
+        await self._data_path.close()
 
     async def _watch_links(self) -> None:
         """Fail the waits for messages from workers to which there is no connection.
@@ -211,6 +233,12 @@ class GrpcTransport(Transport, Mail):
         until = asyncio.get_running_loop().time() - self._limits.keepalive / 4
         return tuple(worker for worker, since in self._silent_since.items() if since <= until)
 
+    @property
+    def data_address(self) -> str | None:
+        """Return where peers fetch this process's payloads; None until it has lent one."""
+        port = self._data_path.port
+        return None if port is None else port.address
+
     async def settled(self) -> None:
         """Wait until every message sent so far has arrived or failed."""
         for sending in list(self._sendings):
@@ -223,6 +251,7 @@ class GrpcTransport(Transport, Mail):
         peer.process_id = NO_PROCESS_ID
         if peer.address != address:
             peer.address = address
+            peer.chunks_until = 0.0
             self._spawn(peer.close())
 
     def revoke(self, editions: Mapping[str, int]) -> None:

@@ -11,27 +11,26 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from torch import Tensor
-
+from gossamer.cluster.transport.data_path import Arrival
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.wire import Header, Reason, Refused
+from gossamer.cluster.transport.wire import Header, Reason, Refused, new_payload
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, check
 from gossamer.runtime.mailbox import Incoming, Key, Mailbox
-from gossamer.utils.host_memory import returned_memory
 
 _CONTROL_UNTAKEN = 16 << 20
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class IncomingMessage(Incoming):
-    """A message that arrives in chunks.
+    """A message that arrives in chunks, or is fetched.
 
-    Until it has memory (`raw`), its bytes are not read from the stream.
+    Until it has room, its bytes are not read from the stream.
     """
 
     header: Header
-    raw: Tensor | None = None  # the payload's memory
+    has_room: bool = False  # its bytes count as untaken
+    arrival: Arrival | None = None  # of a lent payload; it outlasts a stream that breaks
     received: int = 0  # bytes of the payload so far
     checksum: int = 0  # of the received bytes
     stop: Callable[[], None] | None = None  # ends the stream that fills it
@@ -41,21 +40,26 @@ class IncomingMessage(Incoming):
     @property
     def is_held(self) -> bool:
         """Return whether the message is waiting for room."""
-        return self.is_coming and self.raw is None
+        return self.is_coming and not self.has_room
 
     @property
     def bytes_so_far(self) -> int:
         return self.received
 
     def allocate(self) -> None:
-        """Allocate the payload's memory. Raises `Refused` if there is not enough."""
-        header = self.header
-        try:
-            self.raw = returned_memory(header.num_bytes)
-        except (OSError, RuntimeError) as error:
-            text = f"no memory for {header.num_bytes} bytes: {error}"
-            raise Refused(Reason.SIZE, text) from None
-        self.payload = self.raw.view(header.dtype).view(header.shape)
+        """Give it room. Raises `Refused` if there is not enough memory.
+
+        A lent payload is allocated later, where its manifest says that it should lie.
+        """
+        if not self.header.is_lent:
+            self.payload = new_payload(self.header)
+        self.has_room = True
+
+    def drop_payload(self) -> None:
+        """Forget what has been received, and fetch no more of it."""
+        if self.arrival is not None:
+            self.arrival.fetch.cancel()
+        self.payload = self.arrival = None
 
 
 class Inbox(Mailbox[IncomingMessage]):
@@ -207,9 +211,9 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def _release(self, entry: IncomingMessage) -> None:
         """Drop an entry's payload, and let other messages use its room."""
-        held = entry.payload is not None
-        entry.payload = entry.raw = None
-        if held:
+        entry.drop_payload()
+        if entry.has_room:
+            entry.has_room = False
             self._untaken[entry.key[0], entry.header.goes_first] -= entry.header.num_bytes
             self._admit_waiting()
 

@@ -140,7 +140,7 @@ class LetterInbox(Letterbox):
         return False
 
     def _forget(self, entry: IncomingMessage) -> None:
-        entry.payload = entry.raw = None
+        entry.drop_payload()
         if self._coming.get(entry.header.message_id) is entry:
             del self._coming[entry.header.message_id]
 

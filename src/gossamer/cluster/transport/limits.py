@@ -24,6 +24,8 @@ class Limits:
         header_timeout: seconds in which a new connection or message must send its header.
         keepalive: seconds after which a transfer without progress has failed, unless the link is
             only slow (`Route.is_slow`).
+        chunked_max: bytes of the largest payload that is sent in chunks over gRPC; larger ones take
+            the data path, which costs a round trip before their first byte.
     """
 
     payload_max: float = 8 * 2**30
@@ -33,6 +35,7 @@ class Limits:
     connections_max: int = 512
     header_timeout: float = 10.0
     keepalive: float = KEEPALIVE_S
+    chunked_max: float = 2**20
 
     @property
     def untaken_bytes(self) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import Awaitable, Callable
 
 _CONTINUES_S = 0.1
@@ -18,7 +19,7 @@ class RateLimiter:
 
     Time is passed in, so that the arithmetic is exact and can be tested without waiting. Transfers
     are served in the order in which they ask, piece by piece, so that concurrent ones share the
-    link evenly.
+    link evenly. It is thread-safe.
 
     Args:
         rate: bytes per second; None: unlimited.
@@ -28,6 +29,7 @@ class RateLimiter:
         self.rate = rate
         self._free_at = float("-inf")  # when all that was asked for so far has passed
         self._last_use = float("-inf")
+        self._lock = threading.Lock()
 
     def send(self, num_bytes: int, now: float) -> float:
         """Return when the last of `num_bytes` that are ready now will have left.
@@ -37,11 +39,12 @@ class RateLimiter:
         """
         if self.rate is None:
             return now
-        if now - max(self._free_at, self._last_use) > _CONTINUES_S:
-            self._free_at = now
-        self._free_at += num_bytes / self.rate
-        self._last_use = now
-        return self._free_at
+        with self._lock:
+            if now - max(self._free_at, self._last_use) > _CONTINUES_S:
+                self._free_at = now
+            self._free_at += num_bytes / self.rate
+            self._last_use = now
+            return self._free_at
 
     def receive(self, num_bytes: int, now: float) -> float:
         """Return when `num_bytes` that are all here now may count as received.
@@ -50,13 +53,15 @@ class RateLimiter:
         """
         if self.rate is None:
             return now
-        self._free_at = max(self._free_at + num_bytes / self.rate, now - _READ_LATE_S)
-        return max(self._free_at, now)
+        with self._lock:
+            self._free_at = max(self._free_at + num_bytes / self.rate, now - _READ_LATE_S)
+            return max(self._free_at, now)
 
     def charge(self, num_bytes: int, now: float) -> None:
         """Let `num_bytes` pass at once, and delay all other transfers by their duration."""
         if self.rate is not None:
-            self._free_at = max(self._free_at, now) + num_bytes / self.rate
+            with self._lock:
+                self._free_at = max(self._free_at, now) + num_bytes / self.rate
 
     def piece_bytes(self, seconds: float) -> float:
         """Return the bytes that pass in `seconds`."""

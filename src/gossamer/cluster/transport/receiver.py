@@ -1,4 +1,4 @@
-"""The receiving end of a stream: check the header, wait for room, read chunks, and reply."""
+"""The receiving end of a stream: check the header, wait for room, get the payload, and reply."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ from torch import Tensor
 from gossamer.cluster.net.channels import caller_of, common_name_of
 from gossamer.cluster.net.revocations import why_revoked
 from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.cluster.transport.data_path import Arrival, DataPath
 from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, refusal_of
 from gossamer.cluster.transport.letters import LetterInbox
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter, RateLimiter, Watchdog
+from gossamer.cluster.transport.pieces import parse_manifest
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.sender import (
     RPC_ERRORS,
@@ -42,14 +44,18 @@ from gossamer.cluster.transport.wire import (
     Reply,
     check_trailer,
     is_finite_chunk,
+    new_payload,
     pack_reply,
     parse_header,
 )
+from gossamer.utils.tensors import raw_bytes
 
 _log = logging.getLogger(__name__)
 _PROGRESS_S = 0.2  # between progress replies; one is also sent when the bytes have doubled
+_FIRST_LOOK_S = 0.02  # at a payload that is being fetched; the waits double up to `_PROGRESS_S`
 _WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
+_RETRIED = (Reason.TRUNCATED, Reason.UNREACHABLE)  # a broken connection looks like the first
 
 Context = aio.ServicerContext[bytes, bytes]
 Box = Inbox | LetterInbox
@@ -103,6 +109,7 @@ class Receiver:
     secure: bool
     name_of: Callable[[int], str]
     route_to: Callable[[int], Route]
+    data_path: DataPath
     copier: Copier | None = None
     # Payload by connection, while it has streams: a header may wait behind it.
     _connections: WeakValueDictionary[str, Meter] = field(default_factory=WeakValueDictionary)
@@ -129,7 +136,7 @@ class Receiver:
                 entry = box.offer(header)
                 if entry.is_coming:
                     entry.stop = stream.stop
-                    await self._take(box, entry, context, stream)
+                    await self._take(box, entry, context, stream, header)
                 await self._reply(context, Reply("accepted"))
             except Refused as refused:
                 await self._refuse(context, box, entry, stream, refused)
@@ -213,22 +220,30 @@ class Receiver:
         return header
 
     async def _take(
-        self, box: Box, entry: IncomingMessage, context: Context, stream: _Stream
+        self, box: Box, entry: IncomingMessage, context: Context, stream: _Stream, attempt: Header
     ) -> None:
-        """Receive the rest of a payload and deliver it to its box."""
+        """Receive the rest of a payload and deliver it to its box.
+
+        Args:
+            attempt: the header of this stream; the entry has that of the first.
+        """
         patience_s = 0.0  # a sender that must wait learns it at once, and can send other messages
         while not await box.admit(entry, patience_s):
             await stream.open(self._reply(context, Reply("progress", entry.received)))
             patience_s = self.limits.keepalive / 4
         if entry.error is not None:
             raise refusal_of(entry)
+        if not attempt.is_lent and (entry.payload is None or entry.arrival is not None):
+            entry.drop_payload()  # it was lent before, and pieces do not arrive in order
+            entry.payload = new_payload(attempt)
+            entry.received = 0
         await stream.open(self._reply(context, Reply("go", entry.received, self.process_id)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         route = self.route_to(entry.header.sender)
         route.answers()  # connects, so that the answer is known if this transfer stalls
         watchdog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
         try:
-            await self._fill(entry, context, watchdog)
+            await (self._fetch if attempt.is_lent else self._fill)(entry, context, watchdog)
             while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
                 watchdog.feed()
         finally:
@@ -253,10 +268,62 @@ class Receiver:
         if entry.is_coming:
             entry.payload = copy
 
+    async def _fetch(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
+        """Read the manifest, have the payload fetched, and report progress to the sender."""
+        arrival = await self._arrival(entry, context, watchdog)
+        meter = self.route_to(entry.header.sender).received
+        longest_s = min(_PROGRESS_S, self.limits.keepalive / 8)
+        wait_s = min(_FIRST_LOOK_S, longest_s)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await arrival.is_over.wait()
+            wait_s = min(2 * wait_s, longest_s)
+            is_over = arrival.is_over.is_set()  # before the bytes are read, which a thread counts
+            if (more := arrival.fetch.moved_bytes - entry.received) > 0:
+                entry.received += more
+                self.counters.bytes_received += more
+                meter.add(more, asyncio.get_running_loop().time())
+                watchdog.feed()
+            if is_over:
+                break
+            if more > 0:
+                await self._reply(context, Reply("progress", entry.received))
+        if (error := arrival.fetch.error) is not None:
+            entry.drop_payload()
+            entry.received = 0
+            raise Refused(error.reason, str(error))  # its own traceback would keep the payload
+        if arrival.manifest.is_confirmed:
+            await self._reply(context, Reply("fetched"))
+
+    async def _arrival(
+        self, entry: IncomingMessage, context: Context, watchdog: Watchdog
+    ) -> Arrival:
+        """Read the manifest, and return the payload's fetch: a new one, or an earlier attempt's."""
+
+        async def show_life() -> None:
+            watchdog.feed()
+            await self._reply(context, Reply("progress", entry.received))
+
+        while (frame := await context.read()) == WAITS:
+            await show_life()
+        if not isinstance(frame, bytes):
+            raise Refused(Reason.TRUNCATED, "the stream ended before its manifest")
+        self.counters.bytes_received += len(frame)
+        manifest = parse_manifest(frame, entry.header)
+        if entry.arrival is None or entry.arrival.manifest != manifest:
+            entry.drop_payload()
+            entry.received = entry.checksum = 0
+            route = self.route_to(entry.header.sender)
+            waiting = self.limits.keepalive / 4, show_life
+            entry.arrival = await self.data_path.fetch(entry.header, manifest, route, waiting)
+            entry.payload = entry.arrival.payload
+        return entry.arrival
+
     async def _fill(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
         """Read chunks into the payload's memory, and report progress to the sender."""
-        raw = entry.raw
-        assert raw is not None
+        assert entry.payload is not None
+        raw = raw_bytes(entry.payload)
         memory = raw.numpy()
         loop = asyncio.get_running_loop()
         reported_at = float("-inf")
@@ -318,7 +385,7 @@ class Receiver:
         self._count_refusal(refused, context)
         if entry is not None and entry.stop == stream.stop:
             entry.stop = None
-            if refused.reason is Reason.TRUNCATED:  # a broken connection looks the same
+            if refused.reason in _RETRIED:
                 box.broken(entry, self.limits.keepalive)
             else:
                 box.fail(entry, error_of(refused.reason, str(refused)))

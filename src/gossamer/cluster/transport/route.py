@@ -31,10 +31,12 @@ class Route:
     """The connections to one peer: one for payload, and one for small control messages.
 
     Attributes:
+        name: in the peer's certificate.
         address: the peer's; None: not known yet.
         edition: of the peer's certificate; those before it are revoked.
         process_id: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
+        chunks_until: the time until which large payloads go in chunks, as it could not fetch one.
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: limit the messages in flight, by whether they are control messages.
         sent, received: payload that the peer has confirmed, and that has come from it.
@@ -44,13 +46,14 @@ class Route:
         self, worker: int, name: str, credentials: Credentials | None, limits: Limits
     ) -> None:
         self.worker = worker
-        self._name = name
+        self.name = name
         self._credentials = credentials
         self._limits = limits
         self.address: str | None = None
         self.edition = 0
         self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
+        self.chunks_until = 0.0
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
         self._connects_until = 0.0  # the control connection, for the first time
@@ -68,7 +71,7 @@ class Route:
                 self._connects_until = asyncio.get_running_loop().time() + connect_s
             self._channels[control] = open_channel(
                 self.address,
-                host_name(self._name, self.edition),
+                host_name(self.name, self.edition),
                 self._credentials,
                 self._limits.keepalive,
                 largest_bytes=FRAME_BYTES_MAX,

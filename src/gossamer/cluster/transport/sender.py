@@ -17,7 +17,9 @@ from torch import Tensor
 
 from gossamer.cluster.net.channels import cancellable
 from gossamer.cluster.transport.copier import Copy
+from gossamer.cluster.transport.data_path import DataPath, Loan, Waiting
 from gossamer.cluster.transport.pacing import RateLimiter, Turn, Watchdog
+from gossamer.cluster.transport.pieces import pack_manifest
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
@@ -58,9 +60,9 @@ class Counters:
 
     Args:
         bytes_sent, bytes_received: frames handed to and taken from gRPC, headers and replies
-            included; TLS and HTTP/2 add about half a percent.
+            included, and lent bytes that were fetched; TLS and framing add up to half a percent.
         delivered, taken_in: messages accepted by others, and accepted here.
-        retries: attempts after a connection broke.
+        retries: attempts after a connection broke, or a lent payload could not be fetched.
         refused: messages that were refused here, by reason.
     """
 
@@ -89,6 +91,7 @@ class Sender:
     delay_s: float
     limiter: RateLimiter
     counters: Counters
+    data_path: DataPath
     background: Callable[[asyncio.Task[None]], None]  # keeps a task until it is done
 
 
@@ -116,13 +119,15 @@ class Sending:
         self._after = tuple(after)
         self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
+        self._is_lent = sender.data_path.lends(header, route)
+        self._loan: Loan | None = None  # it outlasts a stream that breaks
         loop = asyncio.get_running_loop()
         self._done: asyncio.Future[None] = loop.create_future()
         self._done.add_done_callback(_mark_read)
         self._watchdog: Watchdog | None = None
         self._is_attempting = False  # a stream is open
         self._begun = self._withdrawing = False
-        self.is_written = False  # all frames were passed to gRPC in this attempt
+        self.is_written = False  # all bytes have left this process's memory in this attempt
         self._on_written: Callable[[], None] | None = None
         self._moved = -1  # bytes that the receiver has confirmed
         self._borrowed = 0
@@ -158,6 +163,7 @@ class Sending:
             self._done = asyncio.get_running_loop().create_future()
             self._done.add_done_callback(_mark_read)
         self._payload = None
+        self._end_loan()
         withdraws = self._begun and not self._withdrawing and not isinstance(error, PeerLost)
         withdraws = withdraws and self.header.note is None  # a letter ends with its stream
         if at_once or not withdraws:
@@ -166,6 +172,11 @@ class Sending:
             self._withdrawing = True
             loop = asyncio.get_running_loop()
             self._sender.background(loop.create_task(self._withdraw(error)))
+
+    def _end_loan(self) -> None:
+        if self._loan is not None:
+            self._loan.end()
+            self._loan = None
 
     async def settled(self) -> None:
         """Wait until the message has arrived or failed."""
@@ -186,7 +197,7 @@ class Sending:
         self._task.add_done_callback(lambda _: callback(self))
 
     def when_written(self, callback: Callable[[], None]) -> None:
-        """Call `callback` in each attempt, when all frames have been passed to gRPC."""
+        """Call `callback` in each attempt, when all bytes have left this process's memory."""
         self._on_written = callback
 
     @property
@@ -212,6 +223,7 @@ class Sending:
                 self._done.set_result(None)
         finally:
             self._payload = None
+            self._end_loan()
             if not self._done.done() and not self._withdrawing:
                 self._done.set_exception(LinkFailed("the transport was closed"))
 
@@ -229,6 +241,10 @@ class Sending:
                 try:
                     with cancellable():
                         verdict = await self._attempt()
+                    if verdict.reason is Reason.UNREACHABLE and self._is_lent:
+                        self._fall_back(verdict.text)
+                        watchdog.feed()
+                        continue
                     if verdict.reason is not Reason.GONE or verdict.kind == "accepted":
                         break
                     trouble = verdict.text  # it may not know yet that we are back
@@ -254,6 +270,13 @@ class Sending:
         if verdict.kind == "refused":
             raise error_of(verdict.reason, f"worker {self._route.worker}: {verdict.text}")
 
+    def _fall_back(self, why: str) -> None:
+        """Send the payload in chunks from now on, from its first byte."""
+        self._sender.data_path.fall_back(self._route, why)
+        self._is_lent = False
+        self._end_loan()
+        self._moved = -1
+
     def _is_excused(self, fed_at: float) -> bool:
         """Return whether to keep waiting. Between attempts, answered pings are no reason to."""
         return self._route.is_slow(fed_at) if self._is_attempting else self._route.is_moving()
@@ -269,7 +292,12 @@ class Sending:
         channel = self._route.channel(self._control)
         if channel is None:
             raise _Broken(f"no address is known for worker {self._route.worker}")
-        header = replace(self.header, receiver_process_id=self._route.process_id, retry=self._begun)
+        header = replace(
+            self.header,
+            receiver_process_id=self._route.process_id,
+            retry=self._begun,
+            is_lent=self._is_lent,
+        )
         self._sender.counters.retries += self._begun
         self._go = asyncio.get_running_loop().create_future()
         self._begun = True
@@ -318,6 +346,8 @@ class Sending:
                 raise LinkFailed(f"worker {self._route.worker}: {refused}") from None
             if reply.kind in ("accepted", "refused"):
                 return reply
+            if reply.kind == "fetched" and self._loan is not None:
+                self._loan.is_read.set()
             if reply.kind == "go":
                 self._give_back()
                 if self._route.process_id == NO_PROCESS_ID:
@@ -336,32 +366,28 @@ class Sending:
         if not self._control:
             now = asyncio.get_running_loop().time()
             self._route.sent.add(num_bytes - max(self._moved, 0), now)
+        if self._is_lent:
+            self._sender.counters.bytes_sent += max(num_bytes - max(self._moved, 0), 0)
         self._moved = max(self._moved, num_bytes)
 
     async def _write(self, call: aio.StreamStreamCall[bytes, bytes], header: Header) -> None:
-        """Write header, chunks and trailer. Errors of the stream are left to `_read`."""
+        """Write header, payload and trailer. Errors of the stream are left to `_read`."""
         payload = self._payload
-        go = self._go
         if payload is None:
             return  # abandoned before this attempt began
-        assert go is not None
         waiting = self._sender.keepalive_s / 4, lambda: self._put(call, WAITS)
         checksum = 0
-        position = 0
         turn = self._turn = Turn(self._route.turn)
         try:
             await self._put(call, pack_header(header))
-            raw = raw_bytes(await payload.made(*waiting) if isinstance(payload, Copy) else payload)
-            if not self._control:
-                await turn.take(*waiting)
-            if not header.retry:  # beginning before the receiver answers saves a round trip
-                position = raw.numel() if self._control else min(self._borrow(), raw.numel())
-                checksum = await self._put_chunks(call, raw, 0, position, checksum)
-            if position < raw.numel() or header.retry:
-                offset = await go
-                if header.retry:
-                    checksum, position = await self._skip(raw, offset)
-                checksum = await self._put_chunks(call, raw, position, raw.numel(), checksum)
+            if isinstance(payload, Copy):
+                payload = await payload.made(*waiting)
+            if header.is_lent:
+                await self._lend(call, payload, waiting)
+            else:
+                if not self._control:
+                    await turn.take(*waiting)
+                checksum = await self._put_payload(call, raw_bytes(payload), header)
             await self._put(call, pack_trailer(checksum))
             self.is_written = True
             if self._on_written is not None:
@@ -371,6 +397,42 @@ class Sending:
             pass  # `_read` has the reason, or the verdict that made the receiver hang up
         finally:
             turn.end()
+
+    async def _lend(
+        self, call: aio.StreamStreamCall[bytes, bytes], payload: Tensor, waiting: Waiting
+    ) -> None:
+        """Write the manifest, and wait until the receiver has had all bytes."""
+        if self._loan is None:
+            try:
+                self._loan = await self._sender.data_path.lend(payload, self._route, waiting)
+            except Refused as refused:
+                self._fall_back(str(refused))
+                call.cancel()  # the next attempt has chunks
+                raise asyncio.CancelledError from None
+        loan = self._loan
+        if self._payload is None:  # it was abandoned in this instant
+            self._end_loan()
+            raise asyncio.CancelledError
+        await self._put(call, pack_manifest(loan.manifest))
+        await loan.is_read.wait()
+
+    async def _put_payload(
+        self, call: aio.StreamStreamCall[bytes, bytes], raw: Tensor, header: Header
+    ) -> int:
+        """Send the chunks that the receiver lacks, and return the checksum of all."""
+        go = self._go
+        assert go is not None
+        checksum = 0
+        position = 0
+        if not header.retry:  # beginning before the receiver answers saves a round trip
+            position = raw.numel() if self._control else min(self._borrow(), raw.numel())
+            checksum = await self._put_chunks(call, raw, 0, position, checksum)
+        if position < raw.numel() or header.retry:
+            offset = await go
+            if header.retry:
+                checksum, position = await self._skip(raw, offset)
+            checksum = await self._put_chunks(call, raw, position, raw.numel(), checksum)
+        return checksum
 
     def _borrow(self) -> int:
         """Reserve bytes to send before the receiver's "go"; `_give_back` releases them."""

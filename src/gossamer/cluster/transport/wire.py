@@ -11,6 +11,9 @@ A message is one stream of frames from the sender:
 and of frames from the receiver: `go` with the offset to send from, `progress`, and at the end one
 of `accepted` and `refused`. Nothing is unpickled, and nothing is allocated before every field of
 the header has been checked. Numbers are big-endian.
+
+A payload that is *lent* has a manifest in place of its chunks (`pieces`), and a trailer with the
+checksum 0. If the manifest asks for it, the receiver replies `fetched` when it has all bytes.
 """
 
 from __future__ import annotations
@@ -21,15 +24,16 @@ import zlib
 from dataclasses import dataclass
 from enum import Enum
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
-from gossamer.utils.tensors import is_finite
+from gossamer.utils.host_memory import returned_memory
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 HEADER_BYTES_MAX = 4096
 CHUNK_BYTES_MAX = 1 << 20
 CONTROL_BYTES_MAX = 1 << 16  # larger control messages go with the payload
@@ -48,6 +52,8 @@ _TRAILER_MAGIC = b"GEND"
 _CONTROL = 1
 _RETRY = 2
 _LETTER = 4
+_LENT = 8
+_FLAGS = _CONTROL | _RETRY | _LETTER | _LENT
 
 DTYPES: dict[int, torch.dtype] = {
     1: torch.float32,
@@ -72,6 +78,16 @@ DTYPES: dict[int, torch.dtype] = {
 
 _CODES = {dtype: code for code, dtype in DTYPES.items()}
 
+_NOT_FINITE_FROM = {
+    torch.float64: 0x7FF0 << 48,
+    torch.float32: 0x7F80 << 16,
+    torch.float16: 0x7C00,
+    torch.bfloat16: 0x7F80,
+    torch.float8_e4m3fn: 0x7F,
+    torch.float8_e5m2: 0x7C,
+}
+"""The bits, without the sign, from which on a value is NaN or infinite."""
+
 
 class Reason(Enum):
     """The reasons for refusing a message. The value is its number on the wire."""
@@ -92,10 +108,13 @@ class Reason(Enum):
     LIFE = 14  # from or for a process that has been replaced
     CROWDED = 15  # too many messages from this sender at once
     CLOSING = 16  # the receiver is shutting down
+    UNREACHABLE = 17  # the lent payload cannot be fetched; the sender tries again with chunks
 
 
-ORDINARY = frozenset({Reason.LATE, Reason.WITHDRAWN, Reason.GONE, Reason.LIFE, Reason.CLOSING})
-"""Reasons that correct workers meet when a peer fails: they are counted, but not logged."""
+ORDINARY = frozenset(
+    {Reason.LATE, Reason.WITHDRAWN, Reason.GONE, Reason.LIFE, Reason.CLOSING, Reason.UNREACHABLE}
+)
+"""Reasons that correct workers meet when a peer or a link fails: counted, but not logged."""
 
 
 class Refused(LinkFailed):
@@ -121,6 +140,7 @@ class Header:
             receiver's is `NO_PROCESS_ID` until it has sent it in a reply.
         retry: the transport tries again because the connection broke.
         note: of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
+        is_lent: in this attempt the receiver is to fetch the payload (`data_path`).
     """
 
     run_id: str
@@ -135,6 +155,7 @@ class Header:
     receiver_process_id: bytes = NO_PROCESS_ID
     retry: bool = False
     note: tuple[int, ...] | None = None
+    is_lent: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -160,6 +181,7 @@ def pack_header(header: Header) -> bytes:
         raise ValueError(f"a note has at most {NOTE_NUMBERS_MAX} numbers, got {header.note}")
     flags = (_CONTROL if header.traffic is CONTROL else 0) | (_RETRY if header.retry else 0)
     flags |= 0 if header.note is None else _LETTER
+    flags |= _LENT if header.is_lent else 0
     try:
         body = _START.pack(_MAGIC, PROTOCOL_VERSION) + _FIXED.pack(
             flags,
@@ -206,7 +228,7 @@ def parse_header(frame: bytes) -> Header:
         raise Refused(Reason.MALFORMED, "the header's checksum differs")
     flags, code, num_dims, sender, receiver, *rest = _FIXED.unpack_from(body, _START.size)
     *numbers, num_bytes, message_id, sender_process_id, receiver_process_id = rest
-    if flags & ~(_CONTROL | _RETRY | _LETTER) or code not in DTYPES or num_dims > DIMENSIONS_MAX:
+    if flags & ~_FLAGS or code not in DTYPES or num_dims > DIMENSIONS_MAX:
         raise Refused(Reason.MALFORMED, f"{flags=}, dtype {code}, {num_dims} dimensions")
     if min(numbers) < 0:
         raise Refused(Reason.MALFORMED, f"a tag with negative numbers: {numbers}")
@@ -231,6 +253,7 @@ def parse_header(frame: bytes) -> Header:
         receiver_process_id=receiver_process_id,
         retry=bool(flags & _RETRY),
         note=note,
+        is_lent=bool(flags & _LENT),
     )
     if header.num_bytes != num_bytes:
         raise Refused(
@@ -280,6 +303,14 @@ def _short(shape: tuple[int, ...]) -> str:
 # ------------------------------------------------------------------------------ payload and trailer
 
 
+def new_payload(header: Header) -> Tensor:
+    """Allocate a message's payload. Raises `Refused` if there is not enough memory."""
+    try:
+        return returned_memory(header.num_bytes).view(header.dtype).view(header.shape)
+    except (OSError, RuntimeError) as error:
+        raise Refused(Reason.SIZE, f"no memory for {header.num_bytes} bytes: {error}") from None
+
+
 def chunk_of(raw: Tensor, start: int, end: int) -> bytes:
     """Return bytes `start` to `end` of `raw_bytes`; the only copy that the sender makes."""
     return raw[start:end].cpu().numpy().tobytes()
@@ -287,15 +318,23 @@ def chunk_of(raw: Tensor, start: int, end: int) -> bytes:
 
 def is_finite_chunk(raw: Tensor, start: int, end: int, dtype: torch.dtype) -> bool:
     """Return whether no element that ends in bytes `start` to `end` of `raw` is NaN or infinite."""
-    if not (dtype.is_floating_point or dtype.is_complex):
-        return True
     size = dtype.itemsize
-    values = raw[start - start % size : end - end % size].view(dtype)
-    if dtype.is_complex:
-        values = torch.view_as_real(values)
-    elif size == 1:
-        values = values.to(torch.float32)
-    return is_finite(values)
+    return are_finite(raw.numpy().data[start - start % size : end - end % size], dtype)
+
+
+def are_finite(memory: memoryview, dtype: torch.dtype) -> bool:
+    """Return whether none of the values of `dtype` in `memory` is NaN or infinite.
+
+    It compares their bits as integers, which is equally fast for all dtypes, and unlike torch
+    starts no threads beside those of training.
+    """
+    real = dtype.to_real() if dtype.is_complex else dtype
+    if real not in _NOT_FINITE_FROM or not memory:
+        return True
+    size = real.itemsize
+    largest_positive = int(np.frombuffer(memory, f"i{size}").max())
+    largest_negative = int(np.frombuffer(memory, f"u{size}").max()) - (1 << 8 * size - 1)
+    return max(largest_positive, largest_negative) < _NOT_FINITE_FROM[real]
 
 
 def pack_trailer(checksum: int) -> bytes:
@@ -319,7 +358,7 @@ class Reply:
     """A receiver's answer to a message.
 
     Args:
-        kind: "go", "progress", "accepted" or "refused".
+        kind: "go", "progress", "fetched", "accepted" or "refused".
         num_bytes: of the payload that the receiver has; with "go", the offset to send from.
         process_id: the receiver's, with "go".
         reason, text: with "refused".
@@ -340,6 +379,8 @@ def pack_reply(reply: Reply) -> bytes:
         return b"P" + struct.pack(">Q", reply.num_bytes)
     if reply.kind == "accepted":
         return b"A"
+    if reply.kind == "fetched":
+        return b"F"
     text = reply.text.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
     return b"R" + bytes([reply.reason.value]) + text.encode()
 
@@ -354,6 +395,8 @@ def parse_reply(frame: bytes) -> Reply:
         return Reply("progress", struct.unpack(">Q", rest)[0])
     if kind == b"A" and not rest:
         return Reply("accepted")
+    if kind == b"F" and not rest:
+        return Reply("fetched")
     if kind == b"R" and 0 < len(rest) <= 1 + REASON_BYTES_MAX:
         known = {reason.value: reason for reason in Reason}
         text = rest[1:].decode(errors="replace")

@@ -1,0 +1,105 @@
+"""Blocking TCP connections for threads, with TLS by the run's certificates."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+
+from gossamer.cluster.net.addresses import split_address
+from gossamer.cluster.net.certs import Identity, identity_of
+
+Dial = Callable[[str, float], socket.socket]
+"""Opens a connection to HOST:PORT within so many seconds. Raises `OSError`."""
+
+
+def dial_tcp(address: str, timeout_s: float) -> socket.socket:
+    """Open a direct connection; see `Dial`."""
+    try:
+        return socket.create_connection(split_address(address), timeout_s)
+    except UnicodeError:
+        raise OSError(f"{address!r} has no valid host name") from None
+
+
+def listen_at(host: str) -> socket.socket:
+    """Return a socket that listens at a free port of `host`. Raises `OSError`."""
+    # The name "localhost" has an address of each family; "::" stands for both, as in gRPC.
+    family = min(found[0] for found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
+    is_dual = host == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server((host, 0), family=family, dualstack_ipv6=is_dual)
+
+
+class Connection:
+    """A connection that one thread uses and closes, and that any thread may interrupt.
+
+    All methods raise `OSError` if it breaks, or is silent for longer than its timeout.
+
+    Args:
+        tls: None: plain text.
+        peer: the name that the certificate of the other end must have; None: this end has accepted
+            the connection, and any certificate of the authority will do.
+    """
+
+    def __init__(
+        self, connected: socket.socket, tls: ssl.SSLContext | None, peer: str | None = None
+    ) -> None:
+        self._closing = threading.Lock()
+        try:
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                connected = tls.wrap_socket(
+                    connected, peer is None, do_handshake_on_connect=False, server_hostname=peer
+                )
+        except OSError:
+            connected.close()
+            raise
+        self._socket = connected
+
+    def handshake(self, timeout_s: float) -> Identity | None:
+        """Set the timeout, and return who is at the other end; None in plain text."""
+        self.set_timeout(timeout_s)
+        if not isinstance(self._socket, ssl.SSLSocket):
+            return None
+        self._socket.do_handshake()
+        certificate = self._socket.getpeercert(binary_form=True)
+        assert certificate is not None  # both ends require one
+        return identity_of(ssl.DER_cert_to_PEM_cert(certificate).encode())
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Set how long a read or write may wait without moving a byte."""
+        self._socket.settimeout(timeout_s)
+
+    def write(self, data: bytes | memoryview) -> None:
+        """Write all of `data`. Unlike in `sendall`, the timeout does not limit the whole."""
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._socket.send(rest) :]
+
+    def read_some(self, memory: memoryview) -> int:
+        """Read at least one byte into `memory`, and return how many."""
+        count = self._socket.recv_into(memory)
+        if count == 0:
+            raise ConnectionError("the other end has closed the connection")
+        return count
+
+    def read(self, num_bytes: int) -> bytes:
+        """Return the next `num_bytes`."""
+        memory = memoryview(bytearray(num_bytes))
+        rest = memory
+        while rest:
+            rest = rest[self.read_some(rest) :]
+        return bytes(memory)
+
+    def interrupt(self) -> None:
+        """Fail the present and all later reads and writes."""
+        with self._closing, contextlib.suppress(OSError):
+            # `SSLSocket.shutdown` would first switch the other thread to plain text.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the connection, also for the processes that were forked meanwhile."""
+        self.interrupt()
+        with self._closing:
+            self._socket.close()
