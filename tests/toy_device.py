@@ -36,6 +36,10 @@ unset_threads: set[str] = set()
 """Names of the threads that have computed without that: on a GPU they would also use GPU 0."""
 
 
+crossings: list[int] = []
+"""The bytes of each copy between the device and host memory, in either direction."""
+
+
 class Module:
     """What `torch.toy` is."""
 
@@ -91,6 +95,8 @@ def register() -> Module:
 
 
 def _copy_from(source: torch.Tensor, target: torch.Tensor, _: bool = False) -> torch.Tensor:
+    if isinstance(source, ToyTensor) != isinstance(target, ToyTensor):
+        crossings.append(target.nbytes)
     _raw(target).copy_(_raw(source))
     return target
 
@@ -136,6 +142,7 @@ class ToyTensor(torch.Tensor):
         self.raw, self.left = _raw(other), not isinstance(other, ToyTensor)
 
     def tolist(self) -> Any:
+        crossings.append(self.nbytes)
         return self.raw.tolist()
 
     def data_ptr(self) -> int:
@@ -155,9 +162,9 @@ def _raw(value: Any) -> Any:
 
 def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     if func is aten.copy_.default:
-        _raw(args[0]).copy_(_raw(args[1]))
-        return args[0]
+        return _copy_from(args[1], args[0])
     if func is aten._local_scalar_dense.default:  # item()
+        crossings.append(args[0].nbytes)
         return func(_raw(args[0]))
     if not getattr(_thread, "is_set", False):
         unset_threads.add(threading.current_thread().name)
@@ -195,7 +202,11 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     if len(places) > 1:
         raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and cpu")
     result = func(*values, **given)
-    return wrapped(result) if device is None or _is_toy(device) else result
+    if device is None or _is_toy(device):
+        return wrapped(result)
+    if func is aten._to_copy.default:
+        crossings.append(result.nbytes)
+    return result
 
 
 if __name__ == "__main__":

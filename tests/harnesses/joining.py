@@ -16,6 +16,8 @@ import gossamer as gm
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.membership.spec import SharedSettings
 from gossamer.methods import Method
@@ -60,6 +62,32 @@ def coordinator(
             if not served.done():
                 ends.result(PATIENCE_S)()
             served.result(PATIENCE_S)
+
+
+@contextmanager
+def coordinator_and_syncers(
+    folder: Path, method: Method, *, workers: int, rounds: int
+) -> Iterator[str]:
+    """A coordinator and the method's syncers, if it has any, in threads; gives the address."""
+    training = Training(workers=workers, rounds=rounds)
+    job = UserSyncerJob(method, training, SharedSettings(deadline_s=20.0))
+    count = method.num_syncers
+    more: dict[str, Any] = {"syncers": count, "newcomers": method.takes_newcomers, "linger_s": 0.1}
+    with (
+        ThreadPoolExecutor(1 + count) as threads,
+        coordinator(folder, method, workers=workers, rounds=rounds, **more) as address,
+    ):
+        link = ProcessLink(address)
+        syncers = [UserSyncerProcess(job, link, folder=folder, index=i) for i in range(count)]
+        running = [threads.submit(asyncio.run, syncer.run()) for syncer in syncers]
+        try:
+            yield address
+        except BaseException:
+            for syncer in syncers:
+                syncer.stop()
+            raise
+        for future in running:
+            future.result(PATIENCE_S)
 
 
 Seen = dict[int, torch.Tensor]

@@ -8,7 +8,7 @@ The device computes with the bits of the CPU, so each run has to give what it gi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -28,6 +28,7 @@ from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, NonFiniteError
@@ -44,13 +45,14 @@ from gossamer.tasks.finite_sums import LogisticRegression
 from gossamer.tasks.images import ImageTask
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
+from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import torch_stream
 from harnesses.coordinators import running
-from harnesses.joining import coordinator
-from toy_device import Module, ToyTensor, unset_threads
+from harnesses.joining import coordinator, coordinator_and_syncers
+from toy_device import Module, ToyTensor, crossings, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])
 
@@ -458,3 +460,205 @@ def test_a_long_payload_goes_to_the_device_and_back_in_pieces() -> None:
     copier.close()
     assert isinstance(there, ToyTensor) and back.is_cpu
     assert torch.equal(back, values)
+
+
+def test_pieces_pass_through_pinned_memory_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loops for CUDA, with a copy in place of pinning."""
+    monkeypatch.setattr(Tensor, "pin_memory", Tensor.clone)
+    values, toy = torch.arange(10.0), torch.device("toy", 0)
+    there, back = torch.zeros(10, device=toy), torch.zeros(10)
+    devices._upload(zip(values.split(4), there.split(4), strict=True), toy)
+    devices._download(zip(there.split(4), back.split(4), strict=True), toy)
+    assert torch.equal(back, values)
+
+
+def test_a_checksum_is_computed_on_the_device() -> None:
+    values = torch.randn(10_001, generator=torch_stream(0, "checksum"))
+    for own in (values, values.bfloat16()):
+        there = own.to("toy")
+        for part in (slice(None), slice(1, None), slice(3, -2)):
+            crossings.clear()
+            assert checksum(there[part]) == checksum(own[part])
+            assert sum(crossings) < 16
+
+
+# ------------------------------------------------------------------- bytes between device and host
+
+WIDTH = 128
+MODEL_BYTES = 8 * WIDTH * WIDTH * 4
+ROUNDS = 4
+BY_FRAGMENTS = [
+    gm.StreamingDiLoCo(inner_steps=4, fragments=2, fragmentation="balanced", due_steps=1),
+    gm.DecoupledDiLoCo(inner_steps=4, fragments=2, quorum=2, due_steps=0),
+]
+
+
+class Deep:
+    """Eight equal matrices, and batches of next to no bytes."""
+
+    def build(self) -> nn.Module:
+        return nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(8)))
+
+    def train_batch(self, worker: int, step: int) -> Tensor:
+        return torch.randn(1, WIDTH, generator=torch_stream(0, worker, step))
+
+    def eval_batches(self) -> Iterable[Tensor]:
+        return [self.train_batch(99, 0)]
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        return F.mse_loss(model(batch), batch)
+
+
+def models_per_round(crossed: dict[int, int]) -> float:
+    """Of the bytes that had crossed at each boundary; the start and the end move more."""
+    return (crossed[ROUNDS - 1] - crossed[1]) / (ROUNDS - 2) / MODEL_BYTES
+
+
+def joined(folder: Path, method: Method, device: str, **options: Any) -> tuple[Tensor, float]:
+    """Worker 0 on a device, and another on the CPU; its weights and `models_per_round`."""
+    task, crossed = Deep(), dict[int, int]()
+    torch.manual_seed(0)
+    models = [task.build().to(device), task.build()]
+
+    def train(worker: int) -> None:
+        model = models[worker]
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gm.join(address, method=method, model=model, worker=worker, **options) as run:
+            while not run.over:
+                optimizer.zero_grad()
+                batch = task.train_batch(worker, run.steps_completed).to(model[0].weight.device)
+                task.loss(model, batch).backward()
+                optimizer.step()
+                run.step(num_samples=1)
+                if worker == 0:
+                    crossed.setdefault(run.rounds_completed, sum(crossings))
+
+    folder.mkdir()
+    with (
+        coordinator_and_syncers(folder, method, workers=2, rounds=ROUNDS) as address,
+        ThreadPoolExecutor(2) as two,
+    ):
+        list(two.map(train, range(2)))
+    weights = torch.cat([own.detach().cpu() for own in models[0].parameters()])
+    return weights, models_per_round(crossed)
+
+
+@pytest.mark.parametrize("method", BY_FRAGMENTS, ids=lambda method: method.name)
+def test_a_loop_moves_only_what_it_sends(method: Method, tmp_path: Path) -> None:
+    """A model's values leave, and as many arrive. With state on the host it takes twice that."""
+    expected, _ = joined(tmp_path / "cpu", method, "cpu")
+    weights, models = joined(tmp_path / "device", method, "toy")
+    assert torch.equal(weights, expected)
+    assert 1.5 < models <= 2.5
+    weights, models = joined(tmp_path / "host", method, "toy", state_on="host")
+    assert torch.equal(weights, expected)
+    assert models < 5
+
+
+@pytest.mark.parametrize("method", BY_FRAGMENTS, ids=lambda method: method.name)
+def test_a_recipe_moves_only_what_it_sends(method: Method, tmp_path: Path) -> None:
+    """With a tape, which has a checksum of each boundary, and without checkpoints."""
+    jobs = [
+        Job(method, Deep(), Training(workers=2, rounds=ROUNDS, device=device), checkpoint_every=0)
+        for device in ("toy", "cpu")
+    ]
+    about = {"configuration": jobs[0].configuration, "workers": 2, "rounds": ROUNDS}
+    crossed: dict[int, int] = {}
+
+    def note(kind: str, fields: dict[str, Any]) -> None:
+        if kind == "boundary":
+            crossed.setdefault(fields["round"], sum(crossings))
+
+    async def train() -> None:
+        count = method.num_syncers
+        async with running(tmp_path, **about, deadline=60.0, syncers=count) as (_, address):
+            link, folder = ProcessLink(address), tmp_path / "run"
+            processes = [
+                WorkerProcess(jobs[0], link, worker=0, folder=folder, events=note, digests=False),
+                WorkerProcess(jobs[1], link, worker=1),
+                *(SyncerProcess(jobs[1], link, folder=folder) for _ in range(count)),
+            ]
+            await asyncio.gather(*(process.run() for process in processes))
+
+    asyncio.run(train())
+    assert 1.5 < models_per_round(crossed) <= 2.5
+
+
+class OwnMethod(gm.DiLoCo):
+    """A user's method, which may count on tensors of the CPU."""
+
+
+@pytest.mark.parametrize(
+    ("method", "free_models", "state_on", "device", "why"),
+    [
+        (gm.DiLoCo, 53, "auto", "toy", "only payloads"),
+        (gm.DiLoCo, 52, "auto", "cpu", "more than 10%"),  # three of them go to training
+        (gm.DiLoCo, 0, "device", "toy", "only payloads"),
+        (gm.DiLoCo, 1000, "host", "cpu", 'state_on is "host"'),
+        (OwnMethod, 1000, "auto", "cpu", "of your own"),
+        (OwnMethod, 1000, "device", "toy", "only payloads"),
+    ],
+)
+def test_the_state_is_on_the_device_where_there_is_clearly_room(
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    method: Callable[[], Method],
+    free_models: int,
+    state_on: Any,
+    device: str,
+    why: str,
+) -> None:
+    monkeypatch.setattr(Module, "free_bytes", free_models * MODEL_BYTES)
+    model = Deep().build().to("toy")
+    own = gm.join("127.0.0.1:1", method=method(), model=model, state_on=state_on)._own
+    assert own.replica.parameters.device.type == own.scratch().device.type == device
+    assert why in (own.values.device_note or "")
+
+
+def test_a_model_on_several_devices_keeps_its_state_on_the_host() -> None:
+    model = nn.Sequential(nn.Linear(2, 2).to("toy"), nn.Linear(2, 2))
+    own = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model)._own
+    assert own.replica.parameters.is_cpu
+    with pytest.raises(ConfigError, match="on one device"):
+        gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on="device")
+
+
+@pytest.mark.filterwarnings("ignore:resuming run")
+@pytest.mark.parametrize("name", ["factored_gossip", "local_mixvr", "async_diloco"])
+def test_a_loop_with_its_state_on_the_device_ends_and_resumes(name: str, tmp_path: Path) -> None:
+    """Predictions, closures, buffers, checkpoints and the final model, as on the CPU."""
+    method, task = METHODS[name](inner_steps=2, **HYPERPARAMETERS[name]), Words()
+
+    def train(device: str, rounds: int) -> dict[str, Tensor]:
+        torch.manual_seed(0)
+        model = task.build().to(device)
+        model.dropout.p = 0.0
+        kind = torch.optim.SGD if method.makes_own_steps else torch.optim.AdamW
+        optimizer, folder = kind(model.parameters(), 0.01), tmp_path / device
+        folder.mkdir(exist_ok=True)
+
+        def closure() -> Tensor:
+            optimizer.zero_grad()
+            batch = moved(task.train_batch(0, run.steps_completed), torch.device(device))
+            loss = task.loss(model, batch)
+            loss.backward()
+            return loss
+
+        def predict(model: nn.Module) -> Tensor:
+            return task.predict(model, moved(task.probe_batch(), torch.device(device)))
+
+        with (
+            coordinator_and_syncers(folder, method, workers=1, rounds=rounds) as address,
+            gm.join(
+                address, method=method, model=model, optimizer=optimizer, predict=predict,
+                folder=folder,
+            ) as run,
+        ):  # fmt: skip
+            while not run.over:
+                step = closure if method.makes_own_steps else optimizer.step(closure)
+                run.step(step, num_samples=1)
+        return {key: value.cpu() for key, value in model.state_dict().items()}
+
+    for rounds in (2, 3)[: 1 if method.num_syncers else 2]:
+        on_toy, on_cpu = train("toy", rounds), train("cpu", rounds)
+        assert all(torch.equal(value, on_cpu[key]) for key, value in on_toy.items())

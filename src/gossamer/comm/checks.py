@@ -17,7 +17,7 @@ from torch import Tensor
 from gossamer.errors import PayloadCorrupt
 from gossamer.sharding import Shard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
-from gossamer.utils.tensors import is_finite
+from gossamer.utils.tensors import is_finite, raw_bytes
 
 _FEW = 2048  # values
 _PLAIN_TYPES = (torch.float32, torch.float64, torch.uint8)  # of them numpy makes arrays
@@ -41,12 +41,20 @@ def checksum(values: Tensor) -> int:
 
 def _sum_of_words(values: Tensor, offset: int = 0) -> int:
     """Return what `values` add to the checksum of a vector in which they begin at this byte."""
-    raw = to_host(values.detach()).contiguous().reshape(-1).view(torch.uint8).numpy()
-    head, raw = raw[: -offset % 8], raw[-offset % 8 :]
-    whole = raw.size - raw.size % 8
-    words = int(np.add.reduce(raw[:whole].view(np.uint64), dtype=np.uint64))
-    words += int.from_bytes(head.tobytes(), "little") << 8 * (offset % 8)
-    return (words + int.from_bytes(raw[whole:].tobytes(), "little")) % 2**64
+    raw = raw_bytes(values)
+    start = min(-offset % 8, raw.numel())
+    stop = raw.numel() - (raw.numel() - start) % 8
+    body = raw[start:stop]
+    if body.is_cpu:
+        words = int(np.add.reduce(body.numpy().view(np.uint64), dtype=np.uint64))
+    else:  # on the device; the signed sum wraps around in the same way
+        aligned = body.clone() if body.storage_offset() % 8 else body
+        words = int(aligned.view(torch.int64).sum()) if stop > start else 0
+    if start:
+        words += int.from_bytes(raw[:start].tolist(), "little") << 8 * (offset % 8)
+    if stop < raw.numel():
+        words += int.from_bytes(raw[stop:].tolist(), "little")
+    return words % 2**64
 
 
 @on_ranks

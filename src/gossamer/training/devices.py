@@ -11,7 +11,7 @@ import os
 import platform
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -29,6 +29,7 @@ AUTO = "auto"
 _HOST = torch.device("cpu")
 _IN_HOST_MEMORY = ("cpu", "meta")
 _PIECE_VALUES = 1 << 22  # copied at a time between a device and host memory
+_PINNED_LEAST = 1 << 16  # values; fewer are copied as fast from ordinary memory
 _HAS_CPUINFO = Path("/proc/cpuinfo").is_file()
 
 
@@ -161,14 +162,45 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def _copied(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a copy on another device; long tensors go in pieces, each a heartbeat."""
-    if tensor.numel() <= _PIECE_VALUES or not tensor.is_contiguous():
+    """Return a copy on another device; long tensors go in pieces, each a heartbeat.
+
+    With CUDA the pieces pass through pinned memory, two at a time: one crosses the bus while the
+    CPU copies the other. Whole tensors are not pinned, as PyTorch never returns such memory.
+    """
+    if tensor.numel() < _PINNED_LEAST or not tensor.is_contiguous():
         return tensor.to(device)
     copy = torch.empty_like(tensor, device=device)
-    source, target = tensor.view(-1), copy.view(-1)
-    for start in range(0, source.numel(), _PIECE_VALUES):
-        target[start : start + _PIECE_VALUES].copy_(source[start : start + _PIECE_VALUES])
+    pieces = zip(*(each.view(-1).split(_PIECE_VALUES) for each in (tensor, copy)), strict=True)
+    if tensor.is_cpu and copy.is_cuda:
+        _upload(pieces, device)
+    elif tensor.is_cuda and copy.is_cpu:
+        _download(pieces, tensor.device)
+    else:
+        for source, target in pieces:
+            target.copy_(source)
     return copy
+
+
+def _upload(pieces: Iterable[tuple[Tensor, Tensor]], device: torch.device) -> None:
+    """Copy each source in host memory to its target on a CUDA device."""
+    for source, target in pieces:
+        pinned = source.pin_memory()
+        finish_queued(device)
+        target.copy_(pinned, non_blocking=True)
+    finish_queued(device)
+
+
+def _download(pieces: Iterable[tuple[Tensor, Tensor]], device: torch.device) -> None:
+    """Copy each source on a CUDA device to its target in host memory."""
+    arrived: tuple[Tensor, Tensor] | None = None
+    for source, target in pieces:
+        pinned = source.to(_HOST, non_blocking=True)  # PyTorch pins the result of such a copy
+        if arrived is not None:
+            arrived[1].copy_(arrived[0])
+        finish_queued(device)
+        arrived = pinned, target
+    if arrived is not None:
+        arrived[1].copy_(arrived[0])
 
 
 class Generators:
