@@ -19,6 +19,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
+from gossamer.sharding import ShardedTensor, gathered
 from gossamer.training.devices import Sideline, device_thread, to_device
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
@@ -29,10 +30,14 @@ class Copy:
 
     Args:
         begin: starts the copy in a thread.
+
+    Attributes:
+        sharded: the payload itself, if it lies on the ranks of a site.
     """
 
     def __init__(self, begin: Callable[[], Future[Tensor]]) -> None:
         self._begin = begin
+        self.sharded: ShardedTensor | None = None
         self._made: asyncio.Future[Tensor] | None = None
 
     @property
@@ -72,15 +77,22 @@ class Copier:
     def outgoing(self, message: Outgoing) -> Tensor | Copy:
         """Return a message's payload in host memory, or a `Copy` that will put it there.
 
-        A payload that is sent to several peers at once is copied once.
+        A payload that is sent to several peers at once is copied once. The copy of a sharded one
+        gathers it, and is only made if the ranks do not lend it themselves.
         """
-        if message.payload.numel() < LONG_PAYLOAD:
+        payload = message.payload
+        if payload.numel() < LONG_PAYLOAD and not isinstance(payload, ShardedTensor):
             return in_host_memory(message).payload
-        copy = self._outgoing.get(id(message.payload))
-        if copy is None or copy.has_begun:  # the payload may have other values by now
-            copy = self._outgoing[id(message.payload)] = self._copy(
-                "copying a payload from its device", lambda: in_host_memory(message).payload
-            )
+        copy = self._outgoing.get(id(payload))
+        if copy is not None and not copy.has_begun:  # else the payload may have other values by now
+            return copy
+        if isinstance(payload, ShardedTensor):
+            copy = self._copy("gathering a payload from its ranks", partial(gathered, payload))
+            copy.sharded = payload
+        else:
+            reason = "copying a payload from its device"
+            copy = self._copy(reason, lambda: in_host_memory(message).payload)
+        self._outgoing[id(payload)] = copy
         return copy
 
     def incoming(self, payload: Tensor) -> Tensor | Copy:
