@@ -9,16 +9,17 @@ import math
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise, starmap
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import save_file
-from torch import Tensor, nn
+from torch import Tensor
 
 from gossamer.cluster.export import (
-    Vectors,
     check_is_new,
+    num_parameters_in,
     read_average,
     save_model,
     write_averaged,
@@ -30,6 +31,7 @@ from gossamer.cluster.storage.selection import (
     select_models,
     worker_folders_of,
 )
+from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
@@ -110,7 +112,7 @@ def _export_workers(folder: Path, out: Path, recipe: Path | None) -> Exported:
         return Exported(selection)
     if about := read_label(paths[0].parent).get("model"):
         _refuse_recipe(recipe)
-        _write_by_name(read_average(paths), *_shapes_in(about), out)
+        _write_by_name(paths, *_shapes_in(about), out)
         return Exported(selection, _TRAINED_ONLY)
     own = paths[0].parent if selection.is_final else paths[0].parent.parent
     run = RunFolder(own.parent)
@@ -149,23 +151,31 @@ def _shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
     return parameters, buffers
 
 
-def _write_by_name(vectors: Vectors, parameters: Shapes, buffers: Shapes, out: Path) -> None:
-    """Write flat vectors as named tensors; `buffers` has the float ones first."""
-    state: dict[str, Tensor] = {}
-    for shapes, flats in ((parameters, vectors[:1]), (buffers, vectors[1:])):
-        left = list(flats)
-        if sum(math.prod(shape) for _, shape in shapes) != sum(map(len, left)):
-            raise ConfigError(
-                "the checkpoints do not record the names of all tensors, and only the program can "
-                "build the model; let it end the run, with the rounds that are done"
-            )
-        for name, shape in shapes:
-            size = math.prod(shape)
-            if len(left[0]) < size:
-                left.pop(0)
-            state[name] = left[0][:size].view(tuple(shape))
-            left[0] = left[0][size:]
-    save_model(out, nn.Module(), state)
+def _write_by_name(paths: Sequence[Path], parameters: Shapes, buffers: Shapes, out: Path) -> None:
+    """Write the average of flat vectors as named tensors; `buffers` has the float ones first.
+
+    One parameter at a time is in memory: the model of a site may not fit into this machine's.
+    """
+    no_parameters, *left = read_average(paths, slice(0, 0))
+    sizes = [[math.prod(shape) for _, shape in shapes] for shapes in (parameters, buffers)]
+    if list(map(sum, sizes)) != [num_parameters_in(paths[0]), sum(map(len, left))]:
+        raise ConfigError(
+            "the checkpoints do not record the names of all tensors, and only the program can "
+            "build the model; let it end the run, with the rounds that are done"
+        )
+    state = {name: no_parameters.new_empty(shape, device="meta") for name, shape in parameters}
+    parts = dict(zip(state, starmap(slice, pairwise(accumulate(sizes[0], initial=0))), strict=True))
+    for (name, shape), size in zip(buffers, sizes[1], strict=True):
+        if len(left[0]) < size:
+            left.pop(0)
+        state[name] = left[0][:size].view(tuple(shape))
+        left[0] = left[0][size:]
+    try:
+        with written_atomically(out) as folder:
+            file = folder / "model.safetensors"
+            write_tensors(file, state, lambda name: read_average(paths, parts[name])[0])
+    except OSError as error:
+        raise OSError(f"cannot write {out}: {error}") from None
 
 
 def _merge_folders(folders: Sequence[Path], out: Path) -> None:
@@ -260,7 +270,7 @@ def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Export
         write_averaged(paths, _engine_of(run, recipe), out)
         return Exported(selection)
     shapes = [(name, shape) for name, shape, _ in document["header"]["layout"]]
-    _write_by_name(read_average(paths), shapes, (), out)
+    _write_by_name(paths, shapes, (), out)
     return Exported(selection, _TRAINED_ONLY)
 
 

@@ -28,10 +28,11 @@ from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
 from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
 from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.utils.stored_tensors import StoredTensors, read_values
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")
+_ALL = slice(None)
 _FILES = 16  # of a site's model; the first process holds the weights of one at a time
 _FILE_BYTES_MIN, _FILE_BYTES_MAX = 16 << 20, 2 << 30
 _log = logging.getLogger(__name__)
@@ -46,25 +47,43 @@ class SavesPretrained(Protocol):
         """Return the method that writes weights and configuration to a folder."""
 
 
-def read_vectors(path: Path) -> Vectors:
-    """Return a worker's parameters, buffers and counters. Raises `CheckpointError`."""
+def read_vectors(path: Path, part: slice = _ALL) -> Vectors:
+    """Return a worker's parameters, or a `part` of them, its buffers and its counters.
+
+    Raises `CheckpointError`.
+    """
+    tensors = _stored_vectors(path)
+    shape, dtype = tensors.form("parameters")
+    start, stop, _ = part.indices(shape.numel())
+    parameters = torch.empty(stop - start, dtype=dtype, device="cpu")
+    with tensors.opened() as file:
+        read_values(file, tensors.offset("parameters") + start * dtype.itemsize, parameters)
+    return parameters, tensors["buffers"], tensors["counters"]
+
+
+def _stored_vectors(path: Path) -> StoredTensors:
     tensors = StoredTensors(path)
     if not all(name in tensors for name in VECTORS):
         raise CheckpointError(f"{path} has no {', '.join(n for n in VECTORS if n not in tensors)}")
-    return tensors["parameters"], tensors["buffers"], tensors["counters"]
+    return tensors
 
 
-def read_average(paths: Sequence[Path]) -> Vectors:
-    """Return the average of the workers' vectors in files. Raises `CheckpointError`.
+def num_parameters_in(path: Path) -> int:
+    """Return the length of a worker's flat parameters in a file. Raises `CheckpointError`."""
+    return _stored_vectors(path).form("parameters")[0].numel()
+
+
+def read_average(paths: Sequence[Path], part: slice = _ALL) -> Vectors:
+    """Return the average of the workers' vectors in files; see `read_vectors`.
 
     The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
     models of all workers may not fit into memory.
     """
-    first = read_vectors(paths[0])
+    first, numel = read_vectors(paths[0], part), num_parameters_in(paths[0])
     differences, small = torch.zeros_like(first[0]), [first[1:]]
     for path in paths[1:]:
-        own = read_vectors(path)
-        if [v.shape for v in own] != [v.shape for v in first]:
+        own = read_vectors(path, part)
+        if num_parameters_in(path) != numel or [v.shape for v in own] != [v.shape for v in first]:
             raise CheckpointError(f"{path} is of another model than {paths[0]}")
         differences += own[0] - first[0]
         small.append(own[1:])

@@ -42,8 +42,13 @@ def storable(tensor: Tensor) -> Tensor:
     return tensor.to(torch.complex64 if tensor.is_complex() else torch.float32)
 
 
-def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> int:
+def write_tensors(
+    path: Path, tensors: Mapping[str, Tensor], values: Callable[[str], Tensor] | None = None
+) -> int:
     """Write a file, wait until the disk has it, and return its CRC-32.
+
+    Args:
+        values: makes each tensor on the meta device when it is due, from its name.
 
     Raises `OSError`; part of the file may be there.
     """
@@ -68,12 +73,12 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> int:
     with path.open("wb") as file:
         file.write(text)
         unsynced = 0
-        for _, tensor in ordered:
+        for name, tensor in ordered:
             if isinstance(tensor, ShardedTensor):
                 sharded.append((file.tell(), tensor))
                 file.seek(tensor.nbytes, os.SEEK_CUR)
                 continue
-            for piece in host_pieces(tensor):
+            for piece in host_pieces(values(name) if values and tensor.is_meta else tensor):
                 crc.add(file.tell(), piece)
                 unsynced += file.write(piece)
                 if unsynced >= UNSYNCED_BYTES_MAX:
