@@ -18,8 +18,8 @@ from xxhash import xxh3_64_intdigest
 
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.net.sockets import dial_tcp
-from gossamer.cluster.transport.data_path import memory_of
 from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.ends import memory_of
 from gossamer.cluster.transport.fetcher import Fetch, Fetcher, Span
 from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits

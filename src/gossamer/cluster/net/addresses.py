@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import socket
+from pathlib import Path
 from typing import Literal
 
 from gossamer.errors import ConfigError
@@ -53,6 +55,23 @@ def reachable(address: str, *, name: str = "127.0.0.1") -> str:
     """
     host, port = split_address(address)
     return join_address(name, port) if is_wildcard(host) else address
+
+
+def own_host_towards(host: str) -> str:
+    """Return the address from which this machine would connect to `host`. Raises `OSError`."""
+    family, kind, _, _, address = min(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM))
+    with socket.socket(family, kind) as unused:
+        unused.connect(address)  # this only looks the route up, and sends nothing
+        return str(unused.getsockname()[0])
+
+
+def network_id() -> str:
+    """Return a text that is the same for processes which have the same network interfaces."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        return f"{boot} {Path('/proc/self/ns/net').readlink()}"  # containers share the first
+    except OSError:
+        return socket.gethostname()
 
 
 async def dial(address: str, timeout_s: float) -> Answer:

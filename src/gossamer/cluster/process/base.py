@@ -42,6 +42,7 @@ from gossamer.membership.views import Notes
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
+from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import current_device, device_thread, numerics_of
 from gossamer.utils.gc_tuning import light_collector
 
@@ -307,6 +308,7 @@ class Process(Participant):
         link = self._link
         self.run_id = status.run_id
         self._take_peer_id(status)
+        parameters = self._replica.parameters
         self._transport = GrpcTransport(
             self.peer_id,
             status.run_id,
@@ -319,6 +321,7 @@ class Process(Participant):
             num_workers=self.job.training.workers,
             num_syncers=self.job.method.num_syncers,
             copier=self._copier,
+            ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
             warn=self._warn,
         )
         self._peers = Peers(

@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from functools import partial
 
 import torch
@@ -19,8 +20,8 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
-from gossamer.sharding import ShardedTensor, gathered
-from gossamer.training.devices import Sideline, device_thread, to_device
+from gossamer.sharding import Shard, ShardedTensor, ShardGroup, call, gathered, on_ranks
+from gossamer.training.devices import Sideline, device_thread, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
 
@@ -32,18 +33,18 @@ class Copy:
         begin: starts the copy in a thread.
 
     Attributes:
-        sharded: the payload itself, if it lies on the ranks of a site.
+        sharded: if the payload lies on the ranks of a site, itself in their host memory.
     """
 
     def __init__(self, begin: Callable[[], Future[Tensor]]) -> None:
         self._begin = begin
-        self.sharded: ShardedTensor | None = None
+        self.sharded: Tensor | Copy | None = None
         self._made: asyncio.Future[Tensor] | None = None
 
     @property
     def has_begun(self) -> bool:
         """Return whether the copy was started."""
-        return self._made is not None
+        return self._made is not None or (isinstance(self.sharded, Copy) and self.sharded.has_begun)
 
     async def made(self, period_s: float, meanwhile: Callable[[], Awaitable[None]]) -> Tensor:
         """Return the copy; until it is made, call `meanwhile` after each period."""
@@ -88,7 +89,7 @@ class Copier:
             return copy
         if isinstance(payload, ShardedTensor):
             copy = self._copy("gathering a payload from its ranks", partial(gathered, payload))
-            copy.sharded = payload
+            copy.sharded = self._on_ranks(_to_host, payload, "copying a payload from its devices")
         else:
             reason = "copying a payload from its device"
             copy = self._copy(reason, lambda: in_host_memory(message).payload)
@@ -97,10 +98,22 @@ class Copier:
 
     def incoming(self, payload: Tensor) -> Tensor | Copy:
         """Return a received payload on the device, or a `Copy` that will put it there."""
+        if isinstance(payload, ShardedTensor):
+            return self._on_ranks(_to_device, payload, "copying a payload to its devices")
         work = partial(to_device, payload, self._device)
         if payload.numel() < LONG_PAYLOAD or payload.device == self._device:
             return work()
         return self._copy("copying a payload to its device", work)
+
+    def _on_ranks(
+        self, function: Callable[..., Shard], payload: ShardedTensor, reason: str
+    ) -> Tensor | Copy:
+        """Return a sharded payload itself in a site without devices, else a `Copy` by its ranks."""
+        if payload.group.device.type == "cpu":
+            return payload
+        return self._copy(
+            reason, lambda: call(payload.group, function, payload).view(payload.shape)
+        )
 
     def _copy(self, reason: str, work: Callable[[], Tensor]) -> Copy:
         def begin() -> Future[Tensor]:
@@ -111,8 +124,12 @@ class Copier:
         return Copy(begin)
 
     def _note_failure(self, done: Future[Tensor]) -> None:
-        error = None if done.cancelled() else done.exception()
-        if error is not None and not self._failure.done():
+        if not done.cancelled() and (error := done.exception()) is not None:
+            self.fail(error)
+
+    def fail(self, error: BaseException) -> None:
+        """Have `watch` raise `error`, unless there was an earlier one."""
+        with suppress(InvalidStateError):
             self._failure.set_exception(error)
 
     async def watch(self) -> None:
@@ -122,3 +139,13 @@ class Copier:
     def close(self) -> None:
         """Cancel the pending copies and stop the thread."""
         self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+@on_ranks
+def _to_host(group: ShardGroup, payload: Shard) -> Shard:
+    return Shard(payload.placement, to_host(payload.local))
+
+
+@on_ranks
+def _to_device(group: ShardGroup, payload: Shard) -> Shard:
+    return Shard(payload.placement, to_device(payload.local, group.device))

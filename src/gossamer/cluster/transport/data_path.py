@@ -14,21 +14,18 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Protocol
 
 from torch import Tensor
 
-from gossamer.cluster.net.addresses import is_loopback, join_address, reachable, split_address
-from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
 from gossamer.cluster.net.revocations import host_name
-from gossamer.cluster.net.sockets import Dial
-from gossamer.cluster.transport.fetcher import Fetch, Fetcher, Span
-from gossamer.cluster.transport.lender import Lender
-from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.pacing import RateLimiter
+from gossamer.cluster.transport.ends import Ends, memory_of, spans_of
+from gossamer.cluster.transport.fetcher import Fetch
 from gossamer.cluster.transport.pieces import DataPort, Manifest
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import ID_BYTES, Header, Reason, Refused, new_payload
-from gossamer.utils.tensors import raw_bytes
+from gossamer.sharding import Placement
 
 _RETRY_S = 600.0  # after which a data port that was out of reach is offered again
 
@@ -50,92 +47,102 @@ class Loan:
     is_read: asyncio.Event = field(default_factory=asyncio.Event)
 
 
+class Fetching(Protocol):
+    """The state of a fetch, by one process or by the ranks of a site; see `Fetch`."""
+
+    moved_bytes: int
+    error: Refused | None
+
+    def cancel(self) -> None:
+        """Fetch no more of it."""
+
+
 @dataclass(eq=False)
 class Arrival:
     """A payload that is being fetched.
 
     Args:
         payload: which is being filled.
-        fetch: its state.
         is_over: set when it is complete or has failed.
+        is_outdated: returns whether the state is old, because the ranks are busy with other work.
     """
 
     manifest: Manifest
     payload: Tensor
-    fetch: Fetch
+    fetch: Fetching
     is_over: asyncio.Event
+    is_outdated: Callable[[], bool] = lambda: False
 
 
-@dataclass(eq=False)
 class DataPath:
-    """One process's ends of the data path, each opened on first use. For the event loop's thread.
+    """The data path of a worker that is one process. For the event loop's thread.
 
     Args:
-        worker: this process's peer id.
-        address, advertise: where its gRPC server listens, and where peers connect if elsewhere.
-        up, down: the limiters of its link.
+        worker: its peer id.
+        advertise: where peers connect to its gRPC server; None: at `address`.
         warn: tells the user.
+
+    Attributes:
+        address: where its gRPC server listens, once it does.
     """
 
-    worker: int
-    address: str
-    advertise: str | None
-    credentials: Credentials | None
-    limits: Limits
-    up: RateLimiter
-    down: RateLimiter
-    dial: Dial
-    warn: Callable[[str], object]
-    port: DataPort | None = None  # once it is open
-    _lender: Lender | None = None
-    _fetcher: Fetcher | None = None
-    _has_warned: bool = False
+    def __init__(
+        self, worker: int, ends: Ends, advertise: str | None, warn: Callable[[str], object]
+    ) -> None:
+        self.address = ""
+        self.ends = ends
+        self._worker = worker
+        self._advertise = advertise
+        self._warn = warn
+        self._has_warned = False
 
     # -------------------------------------------------------------------------------------- sending
 
     def lends(self, header: Header, route: Route) -> bool:
         """Return whether a message's payload is to be lent, and not sent in chunks."""
-        is_large = header.num_bytes > self.limits.chunked_max and not header.goes_first
-        if not is_large or asyncio.get_running_loop().time() < route.chunks_until:
+        if not self._is_large(header) or asyncio.get_running_loop().time() < route.chunks_until:
             return False
         try:
-            self._open_lender()
+            self._open_port()
         except Refused as refused:
             self.fall_back(route, str(refused))
             return False
         return True
 
+    def _is_large(self, header: Header) -> bool:
+        return header.num_bytes > self.ends.limits.chunked_max and not header.goes_first
+
     async def lend(self, payload: Tensor, route: Route, waiting: Waiting) -> Loan:
-        """Lend a payload in host memory to a peer. Raises `Refused` if there is no data port."""
-        lender = self._open_lender()
-        token = os.urandom(ID_BYTES)
-        assert self.port is not None
-        manifest = Manifest(token, (self.port,), (payload.numel(),), (0,))
-        loan = Loan(manifest, partial(lender.end, token))
-        lender.lend(token, memory_of(payload), route.name, route.edition, _setter(loan.is_read))
+        """Lend a payload in host memory to a peer. Raises `Refused`."""
+        manifest = Manifest(os.urandom(ID_BYTES), (self._open_port(),), (payload.numel(),), (0,))
+        lender = self.ends.lender
+        loan = Loan(manifest, partial(lender.end, manifest.token))
+        on_read = _setter(loan.is_read)
+        lender.lend(manifest.token, memory_of(payload), route.name, route.edition, on_read)
         return loan
 
-    def _open_lender(self) -> Lender:
-        host, port = split_address(self.address)
-        if self.advertise is not None and split_address(self.advertise)[1] != port:
-            raise Refused(Reason.UNREACHABLE, f"only {self.advertise} is forwarded to it")
-        if self._lender is None:
-            try:
-                self._lender = Lender(host, self.credentials, self.limits, self.up)
-            except OSError as error:
-                raise Refused(Reason.UNREACHABLE, f"it cannot be opened: {error}") from None
-            address = join_address(self._public_host(), self._lender.port)
-            self.port = DataPort(address, self._lender.port_id)
-        return self._lender
+    def _open_port(self) -> DataPort:
+        port = split_address(self.address)[1]
+        if self._advertise is not None and split_address(self._advertise)[1] != port:
+            raise Refused(Reason.UNREACHABLE, f"only {self._advertise} is forwarded to it")
+        try:
+            return self.ends.open_port(*self._hosts())
+        except OSError as error:
+            raise Refused(Reason.UNREACHABLE, f"it cannot be opened: {error}") from None
 
-    def _public_host(self) -> str:
-        return split_address(self.advertise or reachable(self.address))[0]
+    def _hosts(self) -> tuple[str, str]:
+        """Return the host that this process listens at, and the one that peers connect to."""
+        public = self._advertise or reachable(self.address)
+        return split_address(self.address)[0], split_address(public)[0]
 
     def fall_back(self, route: Route, why: str) -> None:
         """Send a peer's payloads in chunks for a while, as it cannot fetch them."""
         route.chunks_until = asyncio.get_running_loop().time() + _RETRY_S
-        self._warn_once(
-            f"worker {route.worker} cannot reach the data port of worker {self.worker} ({why}). "
+        self._warn_once(self._fallback_warning(route, why))
+
+    def _fallback_warning(self, route: Route, why: str) -> str:
+        return (
+            f"worker {route.worker} cannot reach the data port of worker {self._worker} ({why}). "
             f"Large payloads go through the port that it listens at instead, which takes more CPU "
             f"time; on links above about 1 Gbit/s, let peers connect to any port of this machine"
         )
@@ -143,56 +150,40 @@ class DataPath:
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self.warn(message)
+            self._warn(message)
 
     # ------------------------------------------------------------------------------------ receiving
+
+    def note_chunks(self, header: Header) -> None:
+        """Note that a payload arrives in chunks."""
 
     async def fetch(
         self, header: Header, manifest: Manifest, route: Route, waiting: Waiting
     ) -> Arrival:
         """Allocate a payload, and begin to fetch it. Raises `Refused`."""
         self._check_addresses(manifest)
-        fetcher = self._open_fetcher()
+        try:
+            fetcher = self.ends.fetcher()
+        except OSError as error:
+            raise Refused(Reason.UNREACHABLE, f"TLS cannot be set up: {error}") from None
         payload = new_payload(header)
         is_over = asyncio.Event()
         dtype = header.dtype if header.traffic.is_checked else None
         fetch = Fetch(manifest.token, memory_of(payload), dtype, _setter(is_over))
-        spans = []
-        sources = [0] * len(manifest.ports)
-        target = 0
-        for length, rank in zip(manifest.lengths, manifest.ranks, strict=True):
-            num_bytes = length * header.dtype.itemsize
-            spans.append(Span(manifest.ports[rank], sources[rank], target, num_bytes))
-            sources[rank] += num_bytes
-            target += num_bytes
+        spans = spans_of(manifest, header.dtype.itemsize, Placement.of([payload.numel()], [0]), 0)
         fetcher.start(fetch, spans, host_name(route.name, route.edition))
         return Arrival(manifest, payload, fetch, is_over)
 
     def _check_addresses(self, manifest: Manifest) -> None:
         for port in manifest.ports:
-            if self.credentials is None and not is_loopback(split_address(port.address)[0]):
+            if self.ends.credentials is None and not is_loopback(split_address(port.address)[0]):
                 why = f"{port.address}: without certificates nothing is sent over a network"
                 raise Refused(Reason.UNREACHABLE, why)
 
-    def _open_fetcher(self) -> Fetcher:
-        if self._fetcher is None:
-            try:
-                keepalive_s = self.limits.keepalive
-                self._fetcher = Fetcher(self.credentials, keepalive_s, self.down, self.dial)
-            except OSError as error:
-                raise Refused(Reason.UNREACHABLE, f"TLS cannot be set up: {error}") from None
-        return self._fetcher
-
     async def close(self) -> None:
         """End all connections and threads."""
-        for end in (self._lender, self._fetcher):
-            if end is not None:
-                await asyncio.to_thread(end.close)
-
-
-def memory_of(payload: Tensor) -> memoryview:
-    """Return the bytes of a tensor in host memory, which they keep alive."""
-    return raw_bytes(payload).cpu().numpy().data
+        if self.ends.is_open:
+            await asyncio.to_thread(self.ends.close)
 
 
 def _setter(event: asyncio.Event) -> Callable[[], None]:

@@ -32,6 +32,7 @@ from gossamer.cluster.net.revocations import newer_editions
 from gossamer.cluster.net.sockets import Dial, dial_tcp
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import DataPath
+from gossamer.cluster.transport.ends import Ends
 from gossamer.cluster.transport.inbox import Inbox
 from gossamer.cluster.transport.letters import LetterInbox, LetterOutbox
 from gossamer.cluster.transport.limits import Limits
@@ -39,6 +40,7 @@ from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
+from gossamer.cluster.transport.site_path import SitePath
 from gossamer.cluster.transport.wire import ID_BYTES, NO_PROCESS_ID, Header
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
@@ -46,6 +48,7 @@ from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
+from gossamer.sharding import ShardGroup
 
 _log = logging.getLogger(__name__)
 _RPCS_MAX = 4096
@@ -68,6 +71,8 @@ class GrpcTransport(Transport, Mail):
         delay_s: one-way delay to imitate.
         num_workers, num_syncers: of the run, see `peer_name`.
         copier: copies payloads from and to a device; None: they are in host memory.
+        ranks: of the site whose first process this is, which needs a `copier`. Large payloads go
+            from and to them, as `ShardedTensor`s.
         dial: opens the connections of the data path.
         warn: tells the user of a problem that only slows the run.
 
@@ -89,6 +94,7 @@ class GrpcTransport(Transport, Mail):
         num_workers: int | None = None,
         num_syncers: int | None = None,
         copier: Copier | None = None,
+        ranks: ShardGroup | None = None,
         dial: Dial = dial_tcp,
         warn: Callable[[str], object] = _log.warning,
     ) -> None:
@@ -117,9 +123,13 @@ class GrpcTransport(Transport, Mail):
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
-        self._data_path = DataPath(
-            worker, listen, advertise, credentials, self._limits, self._up, self._down, dial, warn
-        )
+        ends = Ends(credentials, self._limits, self._up, self._down, dial)
+        if ranks is None:
+            self._data_path = DataPath(worker, ends, advertise, warn)
+        else:
+            check(copier is not None, "the transport of a site has a copier")
+            assert copier is not None
+            self._data_path = SitePath(worker, ends, advertise, warn, group=ranks, fail=copier.fail)
         self._sender = Sender(
             self._limits.keepalive,
             delay_s,
@@ -236,7 +246,7 @@ class GrpcTransport(Transport, Mail):
     @property
     def data_address(self) -> str | None:
         """Return where peers fetch this process's payloads; None until it has lent one."""
-        port = self._data_path.port
+        port = self._data_path.ends.port
         return None if port is None else port.address
 
     async def settled(self) -> None:

@@ -63,6 +63,10 @@ class RateLimiter:
             with self._lock:
                 self._free_at = max(self._free_at, now) + num_bytes / self.rate
 
+    def is_busy(self, now: float) -> bool:
+        """Return whether bytes are passing, or have just passed."""
+        return now - self._free_at < _CONTINUES_S
+
     def piece_bytes(self, seconds: float) -> float:
         """Return the bytes that pass in `seconds`."""
         return float("inf") if self.rate is None else self.rate * seconds

@@ -81,7 +81,15 @@ def pack_manifest(manifest: Manifest) -> bytes:
 
 
 def parse_manifest(frame: bytes, header: Header) -> Manifest:
-    """Parse and check the manifest of a message. Raises `Refused`."""
+    """Parse the manifest of a message, and check that it covers the payload. Raises `Refused`."""
+    manifest = unpack_manifest(frame)
+    if (total := sum(manifest.lengths) * header.dtype.itemsize) != header.num_bytes:
+        raise Refused(Reason.SIZE, f"a manifest of {total} bytes for {header.num_bytes}")
+    return manifest
+
+
+def unpack_manifest(frame: bytes) -> Manifest:
+    """Return the manifest in `frame`. Raises `Refused` if it is malformed."""
     try:
         magic, token, is_confirmed, num_ports, num_runs = _START.unpack_from(frame)
         if magic != _MAGIC:
@@ -102,8 +110,6 @@ def parse_manifest(frame: bytes, header: Header) -> Manifest:
     lengths, ranks = zip(*_RUN.iter_unpack(frame[offset:]), strict=True)
     if min(lengths) == 0 or max(ranks) >= num_ports:
         raise Refused(Reason.MALFORMED, "a manifest with a run that is empty or has no port")
-    if (total := sum(lengths) * header.dtype.itemsize) != header.num_bytes:
-        raise Refused(Reason.SIZE, f"a manifest of {total} bytes for {header.num_bytes}")
     return Manifest(token, tuple(ports), lengths, ranks, is_confirmed)
 
 

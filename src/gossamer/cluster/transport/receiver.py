@@ -233,10 +233,12 @@ class Receiver:
             patience_s = self.limits.keepalive / 4
         if entry.error is not None:
             raise refusal_of(entry)
-        if not attempt.is_lent and (entry.payload is None or entry.arrival is not None):
-            entry.drop_payload()  # it was lent before, and pieces do not arrive in order
-            entry.payload = new_payload(attempt)
-            entry.received = 0
+        if not attempt.is_lent:
+            self.data_path.note_chunks(attempt)
+            if entry.payload is None or entry.arrival is not None:
+                entry.drop_payload()  # it was lent before, and pieces do not arrive in order
+                entry.payload = new_payload(attempt)
+                entry.received = 0
         await stream.open(self._reply(context, Reply("go", entry.received, self.process_id)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         route = self.route_to(entry.header.sender)
@@ -267,6 +269,7 @@ class Receiver:
             copy = await copy.made(self.limits.keepalive / 4, lambda: self._reply(context, sign))
         if entry.is_coming:
             entry.payload = copy
+            entry.arrival = None  # which would keep the bytes in host memory
 
     async def _fetch(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
         """Read the manifest, have the payload fetched, and report progress to the sender."""
@@ -284,11 +287,12 @@ class Receiver:
                 entry.received += more
                 self.counters.bytes_received += more
                 meter.add(more, asyncio.get_running_loop().time())
-                watchdog.feed()
             if is_over:
                 break
-            if more > 0:
+            if more > 0 or arrival.is_outdated():
+                watchdog.feed()
                 await self._reply(context, Reply("progress", entry.received))
+        watchdog.feed()
         if (error := arrival.fetch.error) is not None:
             entry.drop_payload()
             entry.received = 0

@@ -380,6 +380,8 @@ class Sending:
         turn = self._turn = Turn(self._route.turn)
         try:
             await self._put(call, pack_header(header))
+            if header.is_lent and isinstance(payload, Copy) and payload.sharded is not None:
+                payload = payload.sharded
             if isinstance(payload, Copy):
                 payload = await payload.made(*waiting)
             if header.is_lent:
@@ -406,8 +408,10 @@ class Sending:
             try:
                 self._loan = await self._sender.data_path.lend(payload, self._route, waiting)
             except Refused as refused:
-                self._fall_back(str(refused))
-                call.cancel()  # the next attempt has chunks
+                call.cancel()
+                if refused.reason is not Reason.UNREACHABLE:
+                    raise
+                self._fall_back(str(refused))  # for the next attempt
                 raise asyncio.CancelledError from None
         loan = self._loan
         if self._payload is None:  # it was abandoned in this instant

@@ -1,0 +1,242 @@
+"""Large payloads go from the ranks of one site to those of another, which are threads here."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.cluster.transport import ranks
+from gossamer.cluster.transport.copier import Copier
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.fetcher import _Pool
+from gossamer.cluster.transport.limits import Limits
+from gossamer.comm.tags import Tag
+from gossamer.errors import CommError, LinkFailed, PayloadNotFinite, RunFailed
+from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
+from gossamer.testing.harness import numbers, same_bits
+from harnesses.shard_groups import shard_groups, sharded
+
+PATIENCE_S = 30.0
+TAG = Tag("mix1", 0)
+VALUES = numbers(30_000)
+SIZES = (1, 10_001, 7, 6000)  # of its tensors
+LIMITS = Limits(keepalive=PATIENCE_S, chunked_max=10_000)
+
+
+@dataclass
+class Worker:
+    """A site, or a single process, which has no groups."""
+
+    groups: list[ShardGroup]
+    copier: Copier
+    warnings: list[str] = field(default_factory=list)
+    transport: GrpcTransport = field(init=False)
+
+    def vector(self, values: Tensor = VALUES) -> Tensor:
+        return sharded(self.groups[0], values, SIZES) if self.groups else values.clone()
+
+    def holds_no_transfer(self) -> bool:
+        states = [s for g in self.groups for s in g.kept.values() if isinstance(s, ranks.Rank)]
+        return not any(s.fetches or (s.ends.port and s.ends.lender._loans) for s in states)
+
+
+@asynccontextmanager
+async def workers(
+    *sizes: int, certs: Path | None = None, limits: Limits = LIMITS, **options: Any
+) -> AsyncIterator[list[Worker]]:
+    """Workers with so many ranks, which know each other."""
+    with ExitStack() as stack:
+        everybody = []
+        for index, size in enumerate(sizes):
+            groups = stack.enter_context(shard_groups(size)) if size > 1 else []
+            worker = Worker(groups, Copier(torch.device("cpu"), ProcessProgress().run))
+            stack.callback(worker.copier.close)
+            worker.transport = GrpcTransport(
+                index,
+                "run",
+                credentials=certs and Credentials.load(certs, f"worker-{index}"),
+                limits=limits,
+                copier=worker.copier,
+                ranks=groups[0] if groups else None,
+                warn=worker.warnings.append,
+                **{"listen": "127.0.0.1:0", **options},
+            )
+            everybody.append(worker)
+        for index, worker in enumerate(everybody):
+            address = await worker.transport.start()
+            for other in everybody[:index] + everybody[index + 1 :]:
+                other.transport.set_peer(index, address)
+        try:
+            async with asyncio.timeout(2 * PATIENCE_S):
+                yield everybody
+        finally:
+            await asyncio.gather(*(worker.transport.close(0.0) for worker in everybody))
+
+
+async def passed(sender: Worker, receiver: Worker, payload: Tensor, tag: Tag = TAG) -> Tensor:
+    transfer = sender.transport.send(receiver.transport.worker, tag, payload)
+    received = await receiver.transport.recv(sender.transport.worker, tag, PATIENCE_S)
+    await transfer.delivered()
+    return received
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.002)
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> Path:
+    issue(tmp_path / "certs", 4)
+    return tmp_path / "certs"
+
+
+async def test_payloads_go_from_rank_to_rank_between_sites_of_any_size(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("gossamer.cluster.transport.sender.chunk_of")
+    monkeypatch.setattr("gossamer.cluster.transport.copier.gathered", pytest.fail)
+    async with workers(3, 3, 2, 1, certs=certs) as everybody:
+        for sender in everybody:
+            payload = sender.vector()[5:-3].view(-1, 4)
+            for receiver in (other for other in everybody if other is not sender):
+                received = await passed(sender, receiver, payload)
+                assert same_bits(gathered(received), VALUES[5:-3].view(-1, 4))
+                assert isinstance(received, ShardedTensor) == bool(receiver.groups)
+                if isinstance(received, ShardedTensor):
+                    assert len(set(received.placement.ranks)) == len(receiver.groups)
+                if len(sender.groups) == len(receiver.groups):
+                    assert received.placement == payload.placement
+        await until(lambda: all(worker.holds_no_transfer() for worker in everybody))
+        assert not any(worker.warnings for worker in everybody)
+
+
+async def test_letters_small_payloads_and_those_of_one_rank_arrive() -> None:
+    async with workers(2, 2) as (here, there):
+        small = await passed(here, there, here.vector()[:2000])
+        assert type(small) is Tensor and same_bits(small, VALUES[:2000])
+        lopsided = placed(here.groups[0], VALUES, Placement.of([len(VALUES)], [1]))
+        for step, payload in enumerate([lopsided, VALUES], 1):
+            here.transport.post(1, "update", payload, step=step)
+            await until(there.transport.arrived)
+            letter = there.transport.poll(0, "update")
+            assert letter is not None and isinstance(letter.payload, ShardedTensor)
+            assert same_bits(gathered(letter.payload), VALUES)
+
+
+async def test_a_value_that_is_not_finite_on_one_rank_fails_the_message() -> None:
+    spoilt = VALUES.clone()
+    spoilt[-1] = torch.nan
+    async with workers(2, 2) as (here, there):
+        with pytest.raises(PayloadNotFinite):
+            await here.transport.send(1, TAG, here.vector(spoilt)).delivered()
+        with pytest.raises(PayloadNotFinite):
+            await there.transport.recv(0, TAG, PATIENCE_S)
+        await until(lambda: here.holds_no_transfer() and there.holds_no_transfer())
+
+
+async def test_a_cancelled_payload_may_be_overwritten_before_the_ranks_know(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Nor does the withdrawal get through: only the missing confirmation protects the receiver."""
+    may_fetch = threading.Event()
+    use_connection = _Pool._use_connection
+
+    def late(*args: Any) -> None:
+        assert may_fetch.wait(PATIENCE_S)
+        use_connection(*args)
+
+    async with workers(2, 1) as (here, there):
+        monkeypatch.setattr(_Pool, "_use_connection", late)
+        payload = here.vector()
+        transfer = here.transport.send(1, TAG, payload)
+        await until(lambda: any(e.arrival for e in there.transport.inbox._incoming.values()))
+        assert transfer._loan is not None
+        transfer._loan.end = lambda: None
+        monkeypatch.setattr(transfer._task, "cancel", lambda: None)
+        monkeypatch.setattr(transfer, "_ask_withdrawal", lambda: asyncio.sleep(0, False))
+        transfer.cancel()
+        payload.zero_()
+        may_fetch.set()
+        await until(lambda: there.transport.counters.bytes_received > VALUES.nbytes)
+        await asyncio.sleep(0.1)
+        assert there.transport.counters.taken_in == 0
+        with pytest.raises(LinkFailed):
+            await transfer.delivered()
+
+
+@pytest.mark.parametrize("lack", ["a port", "a certificate", "an address"])
+async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
+    lack: str, certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with workers(2, 1, certs=certs) as (site, single):
+        if lack == "a certificate":
+            shutil.rmtree(certs)
+        elif lack == "an address":
+            monkeypatch.setattr(ranks, "network_id", lambda: "another machine")
+        else:
+            monkeypatch.setattr(_Pool, "_use_connection", refuse)
+        for step in range(2):
+            tag = TAG._replace(step=step)
+            assert same_bits(await passed(single, site, VALUES, tag), VALUES)
+            assert same_bits(await passed(site, single, site.vector(), tag), VALUES)
+        (warning,) = site.warnings
+        cause = {"a port": "firewall", "a certificate": "ca.pem", "an address": "several machines"}
+        assert cause[lack] in warning and "through this site's first process" in warning
+        assert site.transport.counters.retries == single.transport.counters.retries == 1
+
+
+def refuse(*_: object) -> None:
+    raise ConnectionError("a firewall")
+
+
+@pytest.mark.parametrize("spread", ["evenly", "on one rank each"])
+async def test_the_ranks_share_the_rate_of_their_site(spread: str) -> None:
+    """To two peers, each of which could take the whole rate. A busy machine is only slower."""
+    rate = 400_000
+    async with workers(2, 1, 1, rate=rate) as (site, *peers):
+        payloads = [
+            site.vector()
+            if spread == "evenly"
+            else placed(site.groups[0], VALUES, Placement.of([len(VALUES)], [rank]))
+            for rank in range(2)
+        ]
+        begun = asyncio.get_running_loop().time()
+        await asyncio.gather(*(passed(site, *each) for each in zip(peers, payloads, strict=True)))
+        assert asyncio.get_running_loop().time() - begun > 0.75 * 2 * VALUES.nbytes / rate
+
+
+@on_ranks
+def _work(group: ShardGroup, seconds: float) -> None:
+    threading.Event().wait(seconds)
+
+
+async def test_long_work_of_the_ranks_is_no_stalled_transfer() -> None:
+    limits = Limits(keepalive=0.5, chunked_max=10_000)
+    async with workers(1, 2, limits=limits, rate=400_000) as (single, site):
+        received = asyncio.create_task(passed(single, site, VALUES))
+        await until(lambda: site.transport.inbox.knows_of(0, TAG))
+        await asyncio.to_thread(site.groups[0].call, _work, 5 * limits.keepalive)
+        assert same_bits(gathered(await received), VALUES)
+
+
+async def test_a_rank_that_has_left_ends_the_worker() -> None:
+    async with workers(2, 1) as (site, _):
+        payload = site.vector()
+        await asyncio.to_thread(site.groups[0].close)
+        with pytest.raises(CommError):
+            await site.transport.send(1, TAG, payload).delivered()
+        with pytest.raises(RunFailed, match="a process of this site has ended"):
+            await site.copier.watch()
