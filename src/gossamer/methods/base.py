@@ -17,6 +17,7 @@ from gossamer.codec import PLAIN, check_codec, is_sparse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.notices import tell
@@ -207,6 +208,15 @@ class Method(Settings):
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         """Run one syncer's endless loop; `ctx.checkpoint(state)` makes its merges durable."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
+
+    def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare | None:
+        """Return all that syncer `index` needs of the model; None: it needs a whole replica.
+
+        With a share, a syncer's process holds no replica: `init_syncer` gets zeros of the share's
+        length, and the start values are then written to the state's `point`. Simulations and
+        replays keep whole vectors.
+        """
+        return None
 
     def syncer_parts(
         self, state: MethodState, layout: ParameterLayout

@@ -47,7 +47,8 @@ Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equa
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
             by the syncers to each learner and cycle: P values, encoded, and 9 bytes a pull
             among S syncers that divide M learners, in each cycle: (M - M/S + S - 1) P values
-            extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v)
+            extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v);
+            2 P / S where S syncer processes divide the fragments
 
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
@@ -101,6 +102,7 @@ from gossamer.comm.syncers.shards import (
     answer_restore,
     in_charge,
 )
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.token_budget import SharedRounds, Tally
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -152,7 +154,8 @@ class SyncerState(MethodState):
 
     `merged_in` (its version) and `merged_tokens` [fragments, M] are of the last merge that a
     learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
-    the fragment of the last merge: a state is saved before it is broadcast.
+    the fragment of the last merge: a state is saved before it is broadcast. In a syncer's own
+    process Theta and its momentum are only of its share (`syncer_share`).
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -345,6 +348,20 @@ class DecoupledDiLoCo(Method):
             merged_tokens=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
         )
 
+    def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare:
+        if self.syncers_divide == "learners":
+            return SyncerShare.whole(layout.numel)
+        own = self.cut(layout)[index :: self.syncers]
+        return SyncerShare((piece for part in own for piece in part.slices), layout.numel)
+
+    def _fragments_in(self, ctx: LetterContext, state: SyncerState) -> tuple[Fragment, ...]:
+        """Return the fragments as they lie in a syncer's vectors, which may be of its share."""
+        layout = ctx.replica.layout
+        if state.point.numel() == layout.numel:
+            return self.cut(layout)
+        share = self.syncer_share(layout, ctx.syncers.index(ctx.worker))
+        return tuple(map(share.placed, self.cut(layout)))
+
     def syncer_parts(
         self, state: MethodState, layout: ParameterLayout
     ) -> dict[str, tuple[slice, ...]]:
@@ -354,7 +371,7 @@ class DecoupledDiLoCo(Method):
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         ctx = with_letters(ctx)
         state = state_of(SyncerState, state)
-        fragments = self.cut(ctx.replica.layout)
+        fragments = self._fragments_in(ctx, state)
         schedule = Schedule(len(fragments), self.inner_steps)
         shards = self._shards(ctx, state, fragments)
         tally = Tally(ctx, state.trained) if ctx.tokens is not None else None
@@ -406,6 +423,7 @@ class DecoupledDiLoCo(Method):
                 ctx.record("merged_tokens", float(tokens))
                 ctx.record("merged_steps", float(steps))
             lacks = any(answer.note[0] < int(state.versions[due]) for answer in answers)
+            del answers, given  # or they would take up memory beside those of the next merge
             if not reports.may_tell(due, repeats=lacks and not merged):
                 continue
             state.reports = reports.known()

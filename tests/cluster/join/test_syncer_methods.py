@@ -21,12 +21,14 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process import user_learners
+from gossamer.cluster.process.syncer_model import check_room
 from gossamer.cluster.process.user_learners import decode_layout, encode_layout
 from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.membership.spec import SharedSettings
 from gossamer.methods import Method
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator
 
@@ -103,6 +105,51 @@ def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
     assert merged == pytest.approx((1 + 2) * (6 if syncers == 1 else 6 + 5))
 
 
+def test_a_syncer_gets_and_saves_only_its_own_fragments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_learners, "PIECE_VALUES", 5)
+    method = gm.DecoupledDiLoCo(inner_steps=4, fragments=4, syncers=2, due_steps=0, waits=True)
+    model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
+    start = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
+    with (
+        cluster(tmp_path, method, 1, 2) as (address, _),
+        gm.join(address, method=method, model=model) as run,
+    ):
+        while run.step(0.0, num_samples=1):  # without training, merges return the first values
+            pass
+    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), start)
+    assert run.summary["records"]["pending_tokens"]["mean"] == 0 + 1 + 2 + 3  # all were merged
+    for index, tensors in enumerate([("0.weight", "0.bias"), ("1.weight", "1.bias")]):
+        saved = load_file(max(tmp_path.glob(f"syncer-00{index}/merge-*/syncer.safetensors")))
+        own = torch.cat([model.get_parameter(name).flatten() for name in tensors])
+        assert torch.equal(saved["point"], own) and saved["momentum"].shape == own.shape
+
+
+def test_a_model_that_does_not_fit_into_a_syncer_is_refused() -> None:
+    """70 billion parameters in 70 tensors, of which nothing is allocated."""
+    size = 10**9
+    slots = (Slot(f"w{i}", (size,), i * size, torch.float32, decay=True) for i in range(70))
+    layout = ParameterLayout(tuple(slots))
+    method = gm.DecoupledDiLoCo(fragments=70, syncers=10)
+    need = (2 * 7 + 3) * 4 * size
+    check_room(method, layout, 3, 2, need + 10**6)
+    with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 68.* for 7.*70.*`syncers`"):
+        check_room(method, layout, 3, 2, need - 1)
+
+
+def test_learners_hear_from_the_coordinator_that_the_others_are_done(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So that on a broken link they begin the average, whose failure the coordinator resolves."""
+    monkeypatch.setattr(user_learners.DoneLearners, "announce", lambda *_: None)
+    method = gm.AsyncDiLoCo(inner_steps=2)
+    with cluster(tmp_path, method, 2, 1) as (address, _), ThreadPoolExecutor(2) as threads:
+        ends = [threads.submit(learner, address, method, w, 1 + w) for w in range(2)]
+        (first, _), (second, _) = (end.result(PATIENCE_S) for end in ends)
+    assert torch.equal(first, second)
+
+
 def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_path: Path) -> None:
     method = gm.AsyncDiLoCo(
         inner_steps=2, local_steps="equal", outer_learning_rate=1.0, outer_momentum=0.0, delay=1
@@ -119,6 +166,7 @@ def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_p
             assert end.result(PATIENCE_S)[0].tolist() == [(94 + 82) / 2] * 3
 
 
+@pytest.mark.filterwarnings("ignore:nothing of worker", "ignore:.*before its first merge")  # a race
 def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     tmp_path: Path,
 ) -> None:

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, TypeVar
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
-from gossamer.cluster.job import Job, Work, spec_of
+from gossamer.cluster.job import Job, StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
@@ -44,6 +44,7 @@ from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import current_device, device_thread, numerics_of
+from gossamer.training.replica import Replica
 from gossamer.utils.gc_tuning import light_collector
 
 Events = Callable[[str, dict[str, Any]], None]
@@ -87,8 +88,7 @@ class Process(Participant):
         self.job = job
         self._link = link
         self._events = events
-        self._engine = job.build_engine()
-        _, (self._replica,) = self._engine.new_replicas(1)
+        self._engine, self._replica = self._build()
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
         self._thread = device_thread(self._device, self.role)
@@ -99,6 +99,12 @@ class Process(Participant):
         self.stopped = False
 
     # --------------------------------------------------------------------------------- what differs
+
+    def _build(self) -> tuple[StepEngine, Replica]:
+        """Return the engine and the replica that this process starts with."""
+        engine = self.job.build_engine()
+        _, (replica,) = engine.new_replicas(1)
+        return engine, replica
 
     @abstractmethod
     def _take_peer_id(self, status: Status) -> None:

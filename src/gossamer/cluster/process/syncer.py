@@ -4,32 +4,43 @@ It is not a member of rounds and passes no boundaries. It saves each merge to it
 sends the result to the workers, and continues from there when it is started again. A syncer that
 has lost its files starts again from a learner's values (`MethodState.note_lost`). One that was
 killed before it had saved anything starts from the seed.
+
+It holds only its share of the model (`Method.syncer_share`). A recipe's syncer builds the whole
+model for its first values, and frees it before it merges.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import time
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from gossamer.cluster.coordinator import client
-from gossamer.cluster.job import Job, Work
+from gossamer.cluster.job import Job, StepEngine, Work
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.membership.protocol import Entry, Standing, Status
+from gossamer.membership.protocol import Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.state_transfer import digest
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.replica import Replica
 from gossamer.utils.run_files import syncer_folder
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
@@ -44,13 +55,15 @@ class SyncerProcess(Process):
         index: which of the syncers, from 0.
         events: called with each event, as (kind, fields).
 
-    Raises `ConfigError` if the method has no such syncer.
+    Raises `ConfigError` if the method has no such syncer, or if its share does not fit in memory.
     """
 
     role = "syncer"
     finished = "the workers have ended"
 
     _checkpoints: SyncerCheckpoints
+    _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
+    _model: nn.Module | None = None  # a recipe's, until its first values are taken
 
     def __init__(
         self,
@@ -66,11 +79,30 @@ class SyncerProcess(Process):
             raise ConfigError(
                 f"{job.method.name} has {count} syncers (from 0), there is no syncer {index}"
             )
-        super().__init__(job.on_host() if isinstance(job, Job) else job, link, events)
         self.index = index
+        super().__init__(job.on_host() if isinstance(job, Job) else job, link, events)
         self._home = Home(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
+
+    def _build(self) -> tuple[StepEngine, Replica]:
+        if isinstance(self.job, Job):
+            free = free_host_bytes()
+            evaluator = self.job.build_evaluator()
+            if (replica := self._take_share(evaluator.layout, free)) is not None:
+                self._model = evaluator.model
+                return NoModel(), replica
+            del evaluator
+        return super()._build()
+
+    def _take_share(self, layout: ParameterLayout, free: int | None) -> Replica | None:
+        """Set the share and return a blank replica of it, if the method has shares.
+
+        Raises `ConfigError` if it does not fit into `free` bytes.
+        """
+        check_room(self.job.method, layout, self.index, self.job.training.workers, free)
+        self._share = self.job.method.syncer_share(layout, self.index)
+        return None if self._share is None else blank_replica(layout, self._share.numel)
 
     def stop(self) -> None:
         """End soon, after an event with the totals so far, which a resumed run adds up."""
@@ -112,9 +144,34 @@ class SyncerProcess(Process):
         self._transport.begin_letters()
         await super()._idle()
 
-    async def _get_model(self, entry: Entry) -> bool:
-        """Set the replica, unless the job has built it; return False if the run ends first."""
-        return True
+    async def _new_state(self) -> MethodState:
+        init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
+        return await self._in_thread("making its first state", init)
+
+    async def _first_state(self, *, needs_values: bool) -> MethodState | None:
+        """Return the state before the first merge; None if the run ends first.
+
+        Args:
+            needs_values: False if a checkpoint is going to overwrite them.
+        """
+        if not needs_values:
+            await self._in_thread("freeing the model", self._free_model)
+        state = await self._new_state()
+        if needs_values and self._share is not None:
+            await self._in_thread("taking its first values", self._take_first_values, state)
+        return state
+
+    def _take_first_values(self, state: MethodState) -> None:
+        assert isinstance(self.job, Job) and self._share is not None
+        if self._model is None:  # it was evicted, and starts over
+            self._model = self.job.build_evaluator().model
+        copy_share(self._model, self._replica.layout, self._share, state_tensors(state)["point"])
+        self._free_model()
+
+    def _free_model(self) -> None:
+        if self._model is not None:
+            self._model = None
+            gc.collect()  # modules with hooks refer to themselves
 
     async def _enter(self) -> MethodState | None:
         """Return the state to continue from; None if the run is over."""
@@ -122,12 +179,12 @@ class SyncerProcess(Process):
         if entry.start == "over":
             return None
         self.progress.start_clock()
-        if not await self._get_model(entry):
+        state = await self._first_state(needs_values=entry.start != "checkpoint")
+        if state is None:
             return None
-        init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
-        state = await self._in_thread("making its first state", init)
         if entry.start == "checkpoint":
-            state = await self._in_thread("loading a merge", self._checkpoints.load, state)
+            load = partial(self._checkpoints.load, state, self._share)
+            state = await self._in_thread("loading a merge", load)
             self._events("back", {"merge": entry.round})
         else:
             if entry.start == "learners":
@@ -168,7 +225,8 @@ class SyncerProcess(Process):
     async def _save(self, state: MethodState) -> int:
         # For a small model one file is faster than a link for each part.
         parts = self.job.method.syncer_parts(state, self._replica.layout) if self._is_large else {}
-        return await self._in_thread("saving a merge", self._checkpoints.save, state, parts)
+        save = partial(self._checkpoints.save, state, parts, self._share)
+        return await self._in_thread("saving a merge", save)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Save a merge before its result is sent."""

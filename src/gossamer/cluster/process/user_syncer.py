@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,6 +17,7 @@ from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import LONG_VECTOR, Events, silent
 from gossamer.cluster.process.syncer import SyncerProcess
+from gossamer.cluster.process.syncer_model import NoModel, replica_of
 from gossamer.cluster.process.user_learners import (
     ASK,
     LAYOUT,
@@ -24,42 +25,19 @@ from gossamer.cluster.process.user_learners import (
     VALUES,
     DoneLearners,
     decode_layout,
+    pieces_of,
 )
 from gossamer.cluster.transport.limits import Limits
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import state_tensors
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL
-from gossamer.errors import ConfigError, PayloadCorrupt
-from gossamer.membership.protocol import Entry
+from gossamer.errors import PayloadCorrupt
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
-
-_PLACEHOLDER = ParameterLayout((Slot("unknown", (1,), 0, torch.float32, decay=False),))
-
-
-def _replica_of(layout: ParameterLayout, values: Tensor | None = None) -> Replica:
-    """Return a replica of parameters alone, in host memory; zeros unless `values` are given."""
-    if values is None:
-        values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
-    elif (values.shape, values.dtype) != ((layout.numel,), layout.dtype):
-        raise PayloadCorrupt("a learner has sent first values that do not fit its layout")
-    counters = values.new_empty(0, dtype=torch.int64)
-    return Replica(0, layout, values, values.new_empty(0), counters, optimizer=None)
-
-
-class _NoModel:
-    """The `StepEngine` of a process that has no model."""
-
-    def new_replicas(self, count: int, /) -> tuple[None, list[Replica]]:
-        return None, [_replica_of(_PLACEHOLDER) for _ in range(count)]
-
-    def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
-        raise ConfigError("this method's syncer needs the model itself; run it from a recipe")
-
-    scratch = train = predict = _refuse
 
 
 @dataclass(frozen=True)
@@ -84,8 +62,8 @@ class UserSyncerJob:
     def configuration(self) -> dict[str, Any]:
         return user_configuration(self.method, self.training, self.settings)
 
-    def build_engine(self) -> _NoModel:
-        return _NoModel()
+    def build_engine(self) -> NoModel:
+        return NoModel()
 
     def write_model(self, root: Path, replica: Replica) -> None:
         """Write nothing: the learners write the model."""
@@ -105,6 +83,7 @@ class UserSyncerProcess(SyncerProcess):
     ) -> None:
         super().__init__(job, link, folder=folder, index=index, events=events)
         self._requests = itertools.count()
+        self._turn = index  # whom it asks; not all syncers begin with the same learner
 
     def _limits(self) -> Limits:
         """Return limits by this machine's memory, as the model's size is not known yet."""
@@ -115,8 +94,38 @@ class UserSyncerProcess(SyncerProcess):
         running = super()._learners()
         return lambda: self._done.still_training(self._newest_view(), running())
 
-    async def _get_model(self, entry: Entry) -> bool:
-        """Ask the learners in turn, each for twice as long: the values may take long to come."""
+    async def _first_state(self, *, needs_values: bool) -> MethodState | None:
+        if (letter := await self._request(LAYOUT)) is None:
+            return None
+        layout = decode_layout(letter.payload)
+        self._is_large = layout.numel >= LONG_VECTOR
+        # After an eviction the memory of its earlier state may not be free yet.
+        blank = self._take_share(layout, free_host_bytes() if self._share is None else None)
+        if blank is None:
+            values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
+            self._replica = replica_of(layout, values)
+            has_values = not needs_values or await self._receive_values(values)
+            return await self._new_state() if has_values else None
+        self._replica = blank
+        state = await self._new_state()
+        has_values = not needs_values or await self._receive_values(state_tensors(state)["point"])
+        return state if has_values else None
+
+    async def _receive_values(self, vector: Tensor) -> bool:
+        """Fill a vector with this syncer's first values; return False if the run ends first."""
+        start = 0
+        for index, piece in enumerate(pieces_of(self.job.method, self._replica.layout, self.index)):
+            if (letter := await self._request(VALUES, index)) is None:
+                return False
+            target = vector[start:][: sum(s.stop - s.start for s in piece)]
+            if (letter.payload.shape, letter.payload.dtype) != (target.shape, target.dtype):
+                raise PayloadCorrupt("a learner has sent first values that do not fit its layout")
+            await self._in_thread("taking its first values", target.copy_, letter.payload)
+            start += len(target)
+        return True
+
+    async def _request(self, kind: str, *note: int) -> Letter | None:
+        """Ask the learners in turn, each for twice as long; None if the run ends first."""
         patience_s = self.job.settings.deadline_s
         seen = 0
         with self.progress.during("waits"):
@@ -124,40 +133,38 @@ class UserSyncerProcess(SyncerProcess):
                 if not (learners := self._newest_view().running_workers()):
                     seen = await self._transport.mail(seen, REPEAT_S)
                     continue
-                request = next(self._requests)
-                learner = learners[request % len(learners)]
-                if await self._ask(learner, request, entry.start != "checkpoint", patience_s):
-                    return True
+                learner = learners[self._turn % len(learners)]
+                if (letter := await self._ask(learner, kind, note, patience_s)) is not None:
+                    return letter
+                self._turn += 1
                 if learner in self._newest_view().running_workers():
                     self._warn(f"worker {learner} has not sent its model in {patience_s:g} s")
                     patience_s *= 2
-        return False
+        return None
 
-    async def _ask(self, learner: int, request: int, wants_values: bool, patience_s: float) -> bool:
-        """Take the model from a learner; return False if that is gone, or too slow."""
+    async def _ask(
+        self, learner: int, kind: str, note: tuple[int, ...], patience_s: float
+    ) -> Letter | None:
+        """Return a learner's answer to a request; None if it is gone, or too slow."""
         transport = self._transport
-        kinds = (LAYOUT, VALUES) if wants_values else (LAYOUT,)
-        came: dict[str, Letter] = {}
+        request = next(self._requests)
         peer = self._newest_view().peer(learner)
         assert peer is not None
         repeat_at_s = time.monotonic()
         until_s = repeat_at_s + patience_s
         seen = 0
-        while len(came) < len(kinds):
+        while True:
             now = self._newest_view().peer(learner)
             is_there = now and (now.incarnation, now.phase) == (peer.incarnation, "running")
             if self._has_ended() or not is_there or time.monotonic() >= until_s:
-                return False
+                return None
             if time.monotonic() >= repeat_at_s:
                 repeat_at_s = time.monotonic() + REPEAT_S
-                note = (int(wants_values),)
                 transport.post(learner, ASK, NOTHING, step=request, note=note, traffic=CONTROL)
             seen = await transport.mail(seen, REPEAT_S)
-            came |= {kind: letter for kind in kinds if (letter := transport.poll(learner, kind))}
-        layout = decode_layout(came[LAYOUT].payload)
-        self._replica = _replica_of(layout, came[VALUES].payload if wants_values else None)
-        self._is_large = layout.numel >= LONG_VECTOR
-        return True
+            letter = transport.poll(learner, kind)
+            if letter is not None and letter.note == note:  # else it answers an earlier request
+                return letter
 
     def _has_ended(self) -> bool:
         """Return whether the run is over. Raises `OutOfSync` if this syncer was evicted."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -44,6 +45,7 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
+from gossamer.training.layout import gather
 from gossamer.utils.run_files import FINAL, worker_name
 
 CLOSE_GRACE_S = 2.0
@@ -279,12 +281,15 @@ class WorkerProcess(Process, Worker):
             return
         assert self._ctx is not None
 
-        async def first_values() -> Tensor:
-            copy = state_tensors(state)["anchor"].clone  # what it has last had from the syncers
+        async def first_values(slices: Sequence[slice]) -> Tensor:
+            anchor = state_tensors(state)["anchor"]  # what it has last had from the syncers
+            copy = partial(gather, anchor, slices)
             return await self._compute_in_thread(copy) if self._is_large else copy()
 
         answering = asyncio.create_task(
-            answer_syncers(self._transport, self._ctx.syncers, self._replica.layout, first_values)
+            answer_syncers(
+                self._transport, self._method, self._ctx.syncers, self._replica.layout, first_values
+            )
         )
         try:
             await self._train_and_average(state)
@@ -343,8 +348,14 @@ class WorkerProcess(Process, Worker):
         """
         done = DoneLearners(self._transport)
         announce_at_s = began_s = time.monotonic()
+        ask_at_s = began_s + self._report_every_s
         seen = 0
         while True:
+            if time.monotonic() >= ask_at_s:
+                with suppress(TimeoutError):  # the coordinator is away
+                    async with asyncio.timeout(self._report_every_s):
+                        done.note_status(await self._client.status())
+                ask_at_s = time.monotonic() + self._report_every_s
             view = self._newest_view()
             others = {*view.running_workers(), *view.joining_workers()} - {self.peer_id}
             awaited = done.still_training(view, sorted(others))

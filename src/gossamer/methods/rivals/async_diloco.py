@@ -80,9 +80,11 @@ from gossamer.comm.syncers.letters import (
     with_letters,
 )
 from gossamer.comm.syncers.reports import MergeWatch, warn_of_restoring
+from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 
 UNKNOWN = -1  # no number of outer gradients: until the server has sent one, it refuses them
@@ -241,6 +243,9 @@ class AsyncDiLoCo(Method):
             taken=numbers.clone(),
             step_ns=numbers.clone(),
         )
+
+    def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare:
+        return SyncerShare.whole(layout.numel)
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         ctx = with_letters(ctx)

@@ -1,0 +1,76 @@
+"""The model in a syncer's process, which holds only the share of it that the syncer merges."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.comm.state import state_tensors
+from gossamer.comm.syncers.share import SyncerShare
+from gossamer.errors import ConfigError
+from gossamer.methods.base import Method
+from gossamer.training.layout import ParameterLayout, Slot
+from gossamer.training.replica import Replica
+from gossamer.utils.units import format_bytes, format_count
+
+PARTS_IN_FLIGHT_MIN = 3  # a learner's, the merged one, and the one that is sent back
+
+_UNKNOWN = ParameterLayout((Slot("unknown", (1,), 0, torch.float32, decay=False),))
+
+
+class NoModel:
+    """The `StepEngine` of a process that has no model."""
+
+    def new_replicas(self, count: int, /) -> tuple[None, list[Replica]]:
+        """Return placeholders."""
+        return None, [blank_replica(_UNKNOWN, 1) for _ in range(count)]
+
+    def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
+        raise ConfigError(
+            "this method's syncer needs the model itself; run it from a recipe, and without a "
+            "`syncer_share`"
+        )
+
+    scratch = train = predict = _refuse
+
+
+def replica_of(layout: ParameterLayout, values: Tensor) -> Replica:
+    """Return a replica of parameters alone."""
+    counters = values.new_empty(0, dtype=torch.int64)
+    return Replica(0, layout, values, values.new_empty(0), counters, optimizer=None)
+
+
+def blank_replica(layout: ParameterLayout, numel: int, device: str = "cpu") -> Replica:
+    """Return a replica whose parameters are `numel` zeros that take no memory."""
+    return replica_of(layout, torch.zeros(1, dtype=layout.dtype, device=device).expand(numel))
+
+
+def copy_share(model: nn.Module, layout: ParameterLayout, share: SyncerShare, to: Tensor) -> None:
+    """Write a model's parameters that are in a share to the syncer's vector `to`."""
+    parameters = dict(model.named_parameters())
+    for slot in layout.slots:
+        if (local := share.local(slice(slot.offset, slot.end))) is not None:
+            to[local].copy_(parameters[slot.name].detach().reshape(-1))
+
+
+def check_room(
+    method: Method, layout: ParameterLayout, index: int, num_workers: int, free: int | None
+) -> None:
+    """Raise `ConfigError` if syncer `index` cannot do a merge in `free` bytes of memory."""
+    share = method.syncer_share(layout, index)
+    if free is None or share is None:
+        return
+    state = method.init_syncer(blank_replica(layout, share.numel, "meta"), num_workers)
+    parts = filter(share.holds, method.syncer_parts(state, layout).values())
+    largest = max((sum(s.stop - s.start for s in part) for part in parts), default=share.numel)
+    need = sum(tensor.nbytes for tensor in state_tensors(state).values())
+    need += PARTS_IN_FLIGHT_MIN * largest * layout.dtype.itemsize
+    if need > free:
+        raise ConfigError(
+            f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "
+            f"of the model's {format_count(layout.numel)} parameters, and its host has "
+            f"{format_bytes(free)} free; give it more memory, or use decoupled_diloco with more "
+            f'`syncers` and `fragments`, and syncers_divide = "fragments"'
+        )
