@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from functools import partialmethod
+from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +20,12 @@ from gossamer.measure import consensus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import build_recipe
 from gossamer.runtime import memory
-from gossamer.runtime.memory import MemoryPlan
+from gossamer.runtime.memory import MemoryPlan, plan_memory
 from gossamer.sim.checkpoint import _unshared
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.simulate import simulate
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.settings import Training
 
 WIDTH = 128
 
@@ -126,3 +127,12 @@ def test_each_process_of_a_launch_has_its_own_gradient(monkeypatch: pytest.Monke
     check_room(build_recipe(tables, base=Path()), layout)
     with pytest.raises(ConfigError, match=r"gradient 2\.1 MB"):
         check_room(build_recipe({**tables, "run": {"world": "cluster"}}, base=Path()), layout)
+
+
+def test_syncers_in_processes_divide_one_state() -> None:
+    layout = ParameterLayout.of(Layers().build())
+    method = build_method("decoupled_diloco", {"syncers": 2})
+    plan = partial(plan_memory, layout, Training(workers=2), torch.device("cpu"), method=method)
+    for in_processes, num_vectors in ((True, 2), (False, 2 * 3)):  # simulated: with a replica each
+        (need,) = plan(num_replicas=4, num_syncers=2, in_processes=in_processes).needs
+        assert need.sure["syncers"] == pytest.approx(num_vectors * 4 * layout.numel, rel=0.01)

@@ -139,13 +139,15 @@ def plan_memory(
     size = layout.numel * layout.dtype.itemsize
     moments = round(size * _moments_per_value(training))
     state = _state_bytes(method.init, layout)
-    syncer_state = syncer_state_bytes(layout, method, training.workers) if num_syncers else 0
     sure = {
-        "parameters": num_replicas * size,
+        "parameters": num_workers * size,
         "moments": num_workers * moments,
         "gradient": num_workers * size if in_processes else size,
-        "the method's state": num_workers * state + num_syncers * syncer_state,
+        "the method's state": num_workers * state,
     }
+    if num_syncers:  # in processes they divide one state; simulated, each has all and a replica
+        whole = syncer_state_bytes(layout, method, training.workers)
+        sure["syncers"] = whole if in_processes else num_syncers * (size + whole)
     vectors = method.temporary_vectors(training.workers) + _codec_vectors(method)
     rough = {"temporaries": round(num_replicas * (vectors - 1) * size)}
     if method.encoding(MethodState()).residuals is not None:
