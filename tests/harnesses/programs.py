@@ -60,6 +60,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.sender import Sending
+from gossamer.cluster.transport.wire import pack_trailer
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.errors import GossamerError
 from gossamer.membership.protocol import Entry, Standing
@@ -140,7 +141,8 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
             await asyncio.Event().wait()
         num_bytes = self.header.num_bytes
         place: int = self.__dict__.get("place", -1)  # -1: the header is next
-        if place >= num_bytes and (self.header.tag.kind != "join" or self.header.tag.part):
+        is_last = place >= num_bytes or (self._is_lent and frame == pack_trailer(0))
+        if is_last and (self.header.tag.kind != "join" or self.header.tag.part):
             holds.reach(f"sending:{self.header.tag.kind}", self.header.tag.round_index)
         self.__dict__["place"] = 0 if place < 0 else place + len(frame)
         await put(self, call, frame)

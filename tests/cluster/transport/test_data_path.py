@@ -18,6 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.net.sockets import dial_tcp
+from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.ends import memory_of
 from gossamer.cluster.transport.fetcher import Fetch, Fetcher, Span
@@ -167,6 +168,22 @@ async def test_a_worker_behind_a_forwarded_port_opens_no_other() -> None:
     await asyncio.gather(*(end.close(0.0) for end in ends), forwarder.close())
 
 
+async def test_without_certificates_no_other_machine_is_dialled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(DataPath, "_hosts", lambda _: ("127.0.0.1", "elsewhere.invalid"))
+    dialled: list[str] = []
+
+    def dial(address: str, timeout_s: float) -> socket.socket:
+        dialled.append(address)
+        raise ConnectionRefusedError
+
+    async with connected(dial=dial, warn=warnings.append) as (first, _):
+        await first.send(1, TAG, LARGE).delivered()
+    assert not dialled and "without certificates" in warnings[0]
+
+
 async def test_damaged_and_infinite_values_fail_at_both_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -236,6 +253,21 @@ def test_only_the_borrower_gets_a_loan(lender: Lender, certs: Path, tmp_path: Pa
     assert fetched(lender, None) is Reason.UNREACHABLE
     lender.lend(TOKEN, memory_of(LARGE), "worker-1", 1)  # its certificate has been revoked
     assert fetched(lender, borrower) is Reason.WITHDRAWN
+
+
+def test_several_connections_share_the_pieces(
+    lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"CONNECTIONS": 3, "_PIECE_BYTES": 40_000, "_AHEAD_PIECES": 2}.items():
+        monkeypatch.setattr(f"gossamer.cluster.transport.fetcher.{name}", value)
+    assert fetched(lender, Credentials.load(certs, "worker-1")) is None
+
+
+def test_a_manifest_cannot_start_any_number_of_threads(
+    lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.transport.fetcher._PORTS_MAX", 0)
+    assert fetched(lender, Credentials.load(certs, "worker-1")) is Reason.UNREACHABLE
 
 
 def test_only_the_sender_is_fetched_from(lender: Lender, certs: Path) -> None:

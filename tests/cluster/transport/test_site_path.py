@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from gossamer.cluster.net.addresses import own_host_towards, reachable
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport import ranks
@@ -75,7 +76,7 @@ async def workers(
             )
             everybody.append(worker)
         for index, worker in enumerate(everybody):
-            address = await worker.transport.start()
+            address = reachable(await worker.transport.start())
             for other in everybody[:index] + everybody[index + 1 :]:
                 other.transport.set_peer(index, address)
         try:
@@ -196,6 +197,43 @@ async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
         cause = {"a port": "firewall", "a certificate": "ca.pem", "an address": "several machines"}
         assert cause[lack] in warning and "through this site's first process" in warning
         assert site.transport.counters.retries == single.transport.counters.retries == 1
+
+
+async def test_a_rank_on_another_machine_listens_where_its_peers_are(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first process listens at all addresses, which says nothing about another machine's."""
+    asked: list[str] = []
+
+    def own_host(host: str) -> str:
+        asked.append(host)
+        return own_host_towards(host)
+
+    monkeypatch.setattr(ranks, "network_id", lambda: "another machine")
+    monkeypatch.setattr(ranks, "own_host_towards", own_host)
+    async with workers(2, 1, certs=certs, listen="0.0.0.0:0") as (site, single):
+        assert same_bits(await passed(site, single, site.vector()), VALUES)
+        assert asked == ["127.0.0.1"] and not site.warnings
+
+
+async def test_each_rank_copies_its_part_from_its_device_once_and_to_its_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from_device: list[int] = []
+
+    def to_host(local: Tensor) -> Tensor:
+        from_device.append(local.numel())
+        return local + 1
+
+    monkeypatch.setattr("gossamer.cluster.transport.copier.to_host", to_host)
+    monkeypatch.setattr("gossamer.cluster.transport.copier.to_device", lambda local, _: local * 2)
+    async with workers(2, 2, 2) as (here, *peers):
+        payload = here.vector()
+        for worker in (here, *peers):
+            worker.groups[0].device = torch.device("meta")
+        for received in await asyncio.gather(*(passed(here, peer, payload) for peer in peers)):
+            assert same_bits(gathered(received), (VALUES + 1) * 2)
+    assert len(from_device) == 2 and sum(from_device) == len(VALUES)
 
 
 def refuse(*_: object) -> None:

@@ -7,6 +7,7 @@ two chunks, and a fraction of the time that a payload takes.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 import torch
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
@@ -22,6 +24,7 @@ from gossamer.errors import LinkFailed
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
 from harnesses.coordinators import RECIPE, running
+from harnesses.transports import connected
 
 KEEPALIVE_S = 1.0
 PATIENCE_S = 100.0
@@ -104,6 +107,29 @@ async def test_messages_and_letters_behind_a_long_payload_arrive_on_the_same_con
         assert same_bits(letter.payload, short)
         assert [end.counters.retries for end in ends] == [0, 0]
         assert max(line.connections for line in lines) <= 2  # for payload, and for control
+
+
+async def test_a_lent_payload_shows_progress_within_a_block() -> None:
+    """Its only block takes two keepalives."""
+    payload = numbers(125_000)
+    line = ThinLine("")
+    await line.open()
+
+    def dial(address: str, timeout_s: float) -> socket.socket:
+        line.target = address
+        return dial_tcp(line.address, timeout_s)
+
+    limits = Limits(keepalive=KEEPALIVE_S, chunked_max=0)
+    async with connected(limits, dial=dial) as (first, second):
+        transfer = first.send(1, TAG, payload)
+        seen = set()
+        while not transfer.is_done:
+            seen |= {entry.bytes_so_far for entry in second.inbox._incoming.values()}
+            await asyncio.sleep(0.01)
+        assert same_bits(await second.recv(0, TAG, PATIENCE_S), payload)
+        assert len(seen) > 4
+        assert first.counters.retries == 0 and line.connections == 1
+    await line.close()
 
 
 async def test_a_round_trip_as_long_as_the_keepalive_breaks_nothing() -> None:

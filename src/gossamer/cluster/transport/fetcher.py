@@ -32,6 +32,7 @@ from gossamer.cluster.transport.pieces import (
 from gossamer.cluster.transport.wire import ID_BYTES, Reason, Refused, are_finite
 
 CONNECTIONS = 1  # to one data port
+_PORTS_MAX = 4096  # at a time, as each takes a thread
 _PIECE_BYTES = 4 << 20
 _AHEAD_BYTES, _AHEAD_PIECES = 64 << 20, 256  # that one connection has asked for and not received
 _DIAL_S = 3.0  # the time that a firewall which drops packets costs; one lost packet is survived
@@ -158,6 +159,9 @@ class Fetcher:
             )
         with self._lock:
             self._pools = {key: pool for key, pool in self._pools.items() if pool.is_open}
+            if len({*self._pools, *((port, peer) for port in pieces)}) > _PORTS_MAX:
+                fetch.fail(Refused(Reason.UNREACHABLE, f"more than {_PORTS_MAX} data ports"))
+                return
             for port, wanted in pieces.items():
                 if (port, peer) not in self._pools:
                     self._pools[port, peer] = _Pool(port, peer, self._settings)
