@@ -1,7 +1,8 @@
 """Tests the claims about training on a GPU: the losses of the CPU, speed, memory, no waiting.
 
-    python benchmarks/gpu.py                        # the GPU of this machine, some minutes
+    python benchmarks/gpu.py                        # the GPU of this machine, about an hour
     python benchmarks/gpu.py --quick --device cpu   # only whether it runs
+    python benchmarks/gpu.py copies --device toy    # on the suite's emulated device
 
 Each part says what it expects and whether that holds; a part that cannot run here says why. The
 exit status is 1 where something does not hold.
@@ -12,15 +13,20 @@ exit status is 1 where something does not hold.
 - replicas: inner steps per second of one replica and of many on the device
 - commands: each command that takes a recipe ends well with the device in it
 - waiting: how often an inner step waits for the device, of a recipe and of `gm.join`
-- site: two GPUs with `fully_shard` as one worker (with --device cpu, two processes)
+- systems: a Hugging Face Llama in a loop gives the simulator's parameters with each system, or
+  accounts for all tokens; a worker that is killed returns
+- site: the same for 2 or 4 GPUs with FSDP2 as one worker (with --device cpu, two processes)
+- copies: bytes between device and host in a round of streaming_diloco and decoupled_diloco
+- pause: `pause.py` on the device; with --torchft against torchft too
+- host_memory: `join_costs.py` on the device
 """
 
 from __future__ import annotations
 
 import argparse
-import inspect
+import importlib.util
 import json
-import os
+import math
 import signal
 import socket
 import subprocess
@@ -30,25 +36,40 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import gpu_worker
 import torch
-from torch import nn
+from gpu_worker import Trial
+from safetensors.torch import load_file
 
 import gossamer as gm
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, RunFailed
 from gossamer.sim.listener import NullListener
 from gossamer.training.batches import moved
 from gossamer.training.devices import find_device
 from gossamer.training.engine import Engine
+from gossamer.utils.run_files import worker_name
 
 LOSS_TOLERANCE = 2e-3  # relative, after some dozen steps in fp32
-STEPS = 20  # of a round of a site
-SITE_AT_MOST_S = 600
+PARAMETER_TOLERANCE = 1e-5
+CROSSED_AT_MOST = 2.5  # times the model's bytes
+SLOWER_AT_MOST = 1.25  # a pause with a codec or a checkpoint, than it is expected to be
+HOST_COPIES_AT_MOST = 4.8  # of what a process holds: with 4 ranks, 1.2 times the whole model
+ROUNDS_WITH_A_KILL = 30
+PROGRAM_AT_MOST_S = 3600
 MEMORY_TOLERANCE = 0.3  # of the plan, which estimates activations
 
+HERE = Path(__file__).resolve().parent
+SYSTEMS = ("factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco")
+SETTINGS: dict[str, dict[str, Any]] = {
+    **{method: {"inner_steps": 4} for method in ("diloco", *SYSTEMS)},
+    "streaming_diloco": {"inner_steps": 4, "fragments": 2, "fragmentation": "balanced"},
+    # Learners that wait have each update at the end, so that the counts add up exactly.
+    "decoupled_diloco": {"inner_steps": 4, "fragments": 2, "quorum": 2, "due_steps": 0},
+}
 
 RECIPE = """
 [task]
@@ -99,6 +120,7 @@ class Bench:
 
     device: torch.device
     quick: bool
+    torchft: str | None = None
 
     def task(self, **more: Any) -> gm.TextTask:
         sizes: dict[str, Any] = {"model": "llama-small", "batch_size": 16, "sequence_length": 256}
@@ -259,6 +281,8 @@ def _free_address() -> str:
 
 def commands(bench: Bench) -> dict[str, Any]:
     """Each command that takes a recipe, as a user starts it."""
+    if bench.device.type == "toy":
+        raise NotRunError("tests/cli/test_commands_on_device.py runs them on this device")
     with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
         failed = run_commands(Path(folder), str(bench.device))
     return {"failed": failed, "holds": not failed}
@@ -328,18 +352,16 @@ def _coordinator(steps: int) -> Iterator[str]:
 
 
 @contextmanager
-def _joined(
-    bench: Bench, *, steps: int, model: nn.Module | None = None, **site: Any
-) -> Iterator[tuple[Any, Callable[[], None]]]:
+def _joined(bench: Bench, *, steps: int) -> Iterator[tuple[Any, Callable[[], None]]]:
     """A loop of one's own in a run; gives the run, and a function that does a step."""
     task = bench.task()
     task.prepare(num_workers=1, seed=0, num_steps=2 * steps)
-    model = model or task.build().to(bench.device)
+    model = task.build().to(bench.device)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
     with (
         _coordinator(steps) as address,
         gm.join(
-            address, method=gm.DiLoCo(inner_steps=steps), model=model, optimizer=optimizer, **site
+            address, method=gm.DiLoCo(inner_steps=steps), model=model, optimizer=optimizer
         ) as run,
     ):
 
@@ -362,78 +384,172 @@ def join(bench: Bench) -> dict[str, Any]:
     return {"seconds": round(time.perf_counter() - began, 2), "holds": run.rounds_completed == 2}
 
 
+def _launch(trial: Trial, folder: Path) -> Path:
+    """Run a trial, and return its run's folder. Raises `RunFailed`."""
+    settings = ",".join(f"{name}={value}" for name, value in trial.settings.items())
+    command = [sys.executable, "-m", "gossamer", "launch", "--method", f"{trial.method}:{settings}"]
+    command += ["--workers", str(gpu_worker.WORKERS), "--rounds", str(trial.rounds)]
+    command += ["--out", "run", "--restarts", str(int(trial.kills))]
+    command += ["--", sys.executable, gpu_worker.__file__, json.dumps(asdict(trial))]
+    _output_of(command, folder)
+    return folder / "run"
+
+
+def _output_of(command: list[str], folder: Path | None = None) -> str:
+    """Run a program, and return what it prints. Raises `RunFailed` with the end of that."""
+    pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=folder, text=True, **pipes) as process:
+        try:
+            output, errors = process.communicate(timeout=PROGRAM_AT_MOST_S)
+        except subprocess.TimeoutExpired:
+            process.send_signal(signal.SIGINT)  # it ends its own processes
+            output, errors = process.communicate()
+    if process.returncode:
+        raise RunFailed(f"exit code {process.returncode}: {(output + errors)[-2000:]}")
+    return str(output)
+
+
+def _trial(bench: Bench, method: str, **more: Any) -> Trial:
+    if importlib.util.find_spec("transformers") is None:
+        raise NotRunError("the Llama needs `pip install transformers`")
+    width = 32 if bench.quick else 256
+    return Trial(method, SETTINGS[method], str(bench.device), **{"width": width, **more})
+
+
+def _model_of(run: Path, worker: int) -> dict[str, torch.Tensor]:
+    return load_file(run / worker_name(worker) / "model" / "model.safetensors")
+
+
+def _apart_from_simulation(trial: Trial, run: Path) -> float:
+    """Return the largest difference between the run's model and the simulator's."""
+    training = gm.Training(
+        device=trial.device,
+        optimizer="sgd",
+        learning_rate=gpu_worker.RATE,
+        schedule="constant",
+        weight_decay=0.0,
+        clip_norm=0.0,
+    )
+    expected = gm.simulate(
+        method=trial.build_method(),
+        task=gpu_worker.Llama(trial.width),
+        training=training,
+        workers=gpu_worker.WORKERS,
+        rounds=trial.rounds,
+        measure=gm.Measure(every=0),
+    ).averaged
+    return max(float((own - expected[n]).abs().max()) for n, own in _model_of(run, 0).items())
+
+
+def _unaccounted_tokens(trial: Trial, run: Path) -> int:
+    """Return the tokens, counted for each fragment, that are not merged, discarded or pending."""
+    summaries = [json.loads(path.read_bytes()) for path in run.glob("*/summary.json")]
+    names = ("merged_tokens", "discarded_tokens", "pending_tokens")
+    records = [s["records"][name] for s in summaries for name in names if name in s["records"]]
+    steps = gpu_worker.WORKERS * trial.rounds * trial.settings["inner_steps"]
+    trained = trial.settings["fragments"] * steps * math.prod(gpu_worker.BATCH)
+    return round(trained - sum(record["count"] * record["mean"] for record in records))
+
+
+def _result_of(trial: Trial) -> dict[str, Any]:
+    """Run a trial without failures, and compare it with what it should give."""
+    with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
+        run = _launch(trial, Path(folder))
+        if trial.method == "decoupled_diloco":
+            tokens = _unaccounted_tokens(trial, run)
+            return {"unaccounted_tokens": tokens, "holds": tokens == 0}
+        apart = _apart_from_simulation(trial, run)
+        return {"apart": apart, "holds": apart <= PARAMETER_TOLERANCE}
+
+
+def _return_of(trial: Trial) -> dict[str, Any]:
+    """Run a trial in which a worker is killed; it must return, and end with the other's model."""
+    with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
+        run = _launch(replace(trial, kills=True, rounds=ROUNDS_WITH_A_KILL), Path(folder))
+        is_back = Path(folder, "back").exists()
+        one, other = (_model_of(run, worker) for worker in range(gpu_worker.WORKERS))
+        is_equal = all(torch.equal(own, other[name]) for name, own in one.items())
+        return {"is_back": is_back, "holds": is_back and is_equal}
+
+
+def _all_of(results: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    return {**results, "holds": all(result["holds"] for result in results.values())}
+
+
+def systems(bench: Bench) -> dict[str, Any]:
+    """A Llama in a loop with each system: the simulator's result, and a killed worker returns."""
+    results = {method: _result_of(_trial(bench, method)) for method in SYSTEMS}
+    for method in SYSTEMS[-1:] if bench.quick else SYSTEMS:
+        results[f"{method}, killed"] = _return_of(_trial(bench, method))
+    return _all_of(results)
+
+
 def site(bench: Bench) -> dict[str, Any]:
-    """Two processes of `torchrun`, one for each GPU: this program again, with --rank."""
-    if bench.device.type == "cuda" and torch.cuda.device_count() < 2:
+    """A site with FSDP2 beside a single process; killed, it returns with half as many ranks."""
+    if bench.device.type not in ("cpu", "cuda"):
+        raise NotRunError(f"FSDP2 does not run on {bench.device}")
+    gpus = torch.cuda.device_count() if bench.device.type == "cuda" else 2
+    if gpus < 2:
         raise NotRunError("a site needs two GPUs; this machine has one")
-    if "site" not in inspect.signature(gm.join).parameters:
-        raise NotRunError("this version of gm.join knows no sites")
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    command += [__file__, "--rank", "--device", bench.device.type]
-    command += ["--quick"] if bench.quick else []
-    try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=SITE_AT_MOST_S
-        )
-    except subprocess.TimeoutExpired as error:
-        told = (error.stderr or b"").decode(errors="replace")[-2000:]
-        return {"holds": False, "error": f"not done after {SITE_AT_MOST_S} s: {told}"}
-    if done.returncode:
-        return {"holds": False, "error": done.stderr[-2000:]}
-    return {"holds": True, **json.loads(done.stdout.splitlines()[-1])}
+    ranks = 4 if gpus >= 4 else 2
+    methods = ("diloco", "decoupled_diloco", *(() if bench.quick else SYSTEMS[:2]))
+    results = {method: _result_of(_trial(bench, method, ranks=ranks)) for method in methods}
+    results["diloco, killed"] = _return_of(_trial(bench, "diloco", ranks=ranks))
+    return {"ranks": ranks, **_all_of(results)}
 
 
-def rank(kind: str, quick: bool) -> None:
-    """One process of the site."""
-    from torch.distributed.fsdp import fully_shard
-
-    index = int(os.environ["LOCAL_RANK"])
-    device = torch.device("cpu")
-    if kind == "cuda":
-        device = torch.device("cuda", index)
-        torch.cuda.set_device(device)
-    torch.distributed.init_process_group("nccl" if kind == "cuda" else "gloo")
-    bench = Bench(device, quick)
-    model = bench.task().build().to(bench.device)
-    for layer in model.layers:
-        fully_shard(layer)
-    fully_shard(model)
-    address = [""]
-    with _coordinator(STEPS) if index == 0 else _nothing() as own:
-        address[0] = own
-        torch.distributed.broadcast_object_list(address, 0)
-        optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-        task = bench.task()
-        task.prepare(num_workers=2, seed=0, num_steps=2 * STEPS)
-        given: dict[str, Any] = {"site": torch.distributed.group.WORLD}
-        with gm.join(
-            address[0],
-            method=gm.DiLoCo(inner_steps=STEPS),
-            model=model,
-            optimizer=optimizer,
-            **given,
-        ) as run:
-            began = time.perf_counter()
-            while not run.over:
-                optimizer.zero_grad()
-                batch = moved(task.train_batch(index, run.steps_completed), bench.device)
-                loss = task.loss(model, batch)
-                loss.backward()
-                optimizer.step()
-                run.step(loss)
-        seconds = time.perf_counter() - began
-    if index == 0:
-        print(json.dumps({"steps_per_second": round(2 * STEPS / seconds, 1)}))
-    torch.distributed.destroy_process_group()
+def copies(bench: Bench) -> dict[str, Any]:
+    """The bytes between device and host in a round of two workers, in multiples of the model's."""
+    if bench.device.type not in ("cuda", "toy"):
+        raise NotRunError(f"copies to the host cannot be counted on {bench.device}")
+    found = {}
+    for method in ("streaming_diloco", "decoupled_diloco"):
+        with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
+            _launch(_trial(bench, method, width=128, rounds=4, counts=True), Path(folder))
+            found[method] = round(json.loads(Path(folder, "crossed.json").read_bytes()), 2)
+    return {**found, "holds": all(0 < models <= CROSSED_AT_MOST for models in found.values())}
 
 
-@contextmanager
-def _nothing() -> Iterator[str]:
-    yield ""
+def _benchmark(bench: Bench, name: str, *arguments: str) -> dict[str, Any]:
+    """Return the results of another benchmark, with its model on the device."""
+    command = [sys.executable, str(HERE / name), *arguments, "--device", bench.device.type]
+    command += ["--json", *(["--millions", "1", "--rounds", "4"] if bench.quick else [])]
+    results: dict[str, Any] = json.loads(_output_of(command))
+    return results
+
+
+def pause(bench: Bench) -> dict[str, Any]:
+    """The pause at a round's end: with codecs, with a checkpoint, and of gloo and torchft."""
+    others = [] if bench.device.type == "toy" else ["gloo"]
+    others += [] if bench.torchft is None else ["torchft", "--torchft", bench.torchft]
+    once = ["--runs", "1", "--round-s", "0.1"] if bench.quick else []
+    results = _benchmark(
+        bench, "pause.py", "gossamer", "int8", "int4", "checkpoint", *others, *once
+    )
+    seconds = {system: result["pause_s"] for system, result in results.items()}
+    plain_s, copy_s = seconds["gossamer"], results["checkpoint"]["copy_s"]
+    expected = (
+        plain_s < seconds.get("torchft", math.inf),
+        max(seconds["int8"], seconds["int4"]) <= SLOWER_AT_MOST * plain_s,
+        seconds["checkpoint"] <= SLOWER_AT_MOST * (plain_s + copy_s),
+    )
+    rounded = {system: round(value, 3) for system, value in seconds.items()}
+    return {"seconds": rounded, "copy_s": round(copy_s, 3), "holds": bench.quick or all(expected)}
+
+
+def host_memory(bench: Bench) -> dict[str, Any]:
+    """The host memory that `gm.join` adds to a loop, in multiples of the parameters it holds."""
+    peaks = _benchmark(bench, "join_costs.py")["above_in_p"]
+    most = {role: max(values) for role, values in peaks.items()}
+    return {**most, "holds": bench.quick or most["steady"] <= HOST_COPIES_AT_MOST}
 
 
 PARTS: dict[str, Callable[[Bench], dict[str, Any]]] = {
-    part.__name__: part for part in (losses, speed, memory, replicas, commands, join, waiting, site)
+    part.__name__: part
+    for part in (
+        *(losses, speed, memory, replicas, commands, join, waiting),
+        *(systems, site, copies, pause, host_memory),
+    )
 }
 
 
@@ -442,19 +558,20 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
-    parser.add_argument("--device", default="cuda")
+    parser.add_argument("--device", default="cuda", help="cuda, cpu or toy")
+    parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft")
     parser.add_argument("--quick", action="store_true", help="tiny sizes: only whether it runs")
-    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if arguments.rank:
-        rank(arguments.device, arguments.quick)
-        return 0
+    if unknown := set(arguments.parts) - set(PARTS):
+        parser.error(f"{min(unknown)!r} is no part; allowed: {', '.join(PARTS)}")
+    if arguments.device == "toy":
+        gpu_worker.use_test_device()
     try:
-        bench = Bench(find_device(arguments.device), arguments.quick)
+        bench = Bench(find_device(arguments.device), arguments.quick, arguments.torchft)
     except ConfigError as error:
         print(f"nothing was run: {error}")
         return 2
-    name = torch.cuda.get_device_name(bench.device) if bench.device.type == "cuda" else "the CPU"
+    name = torch.cuda.get_device_name(bench.device) if bench.device.type == "cuda" else bench.device
     print(f"{name}, torch {torch.__version__}")
     failed = False
     for part in arguments.parts or PARTS:
@@ -463,7 +580,7 @@ def main() -> int:
         except NotRunError as reason:
             print(f"{part}: not run: {reason}", flush=True)
             continue
-        except (ConfigError, torch.OutOfMemoryError) as error:
+        except (ConfigError, RunFailed, torch.OutOfMemoryError) as error:
             found = {"holds": False, "error": str(error)}
         failed |= not found["holds"]
         print(f"{part}: {json.dumps(found)}", flush=True)

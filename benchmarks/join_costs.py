@@ -19,6 +19,7 @@ import argparse
 import asyncio
 import json
 import multiprocessing
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -53,12 +54,13 @@ def forget_peak() -> None:
 class Loop:
     """The training loop: AdamW on TENSORS vectors, with gradients that cost next to nothing."""
 
-    def __init__(self, num_parameters: int, worker: int = 0) -> None:
+    def __init__(self, num_parameters: int, worker: int = 0, device: str = "cpu") -> None:
         self.model = nn.ParameterList(
-            nn.Parameter(torch.zeros(num_parameters // TENSORS)) for _ in range(TENSORS)
+            nn.Parameter(torch.zeros(num_parameters // TENSORS, device=device))
+            for _ in range(TENSORS)
         )
         rate = 1e-4 * (1 + worker)  # so that their outer gradients differ
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, fused=True)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=rate, fused=device != "toy")
 
     def step(self) -> None:
         self.optimizer.zero_grad()
@@ -69,7 +71,7 @@ class Loop:
 
 def alone(options: argparse.Namespace, pipe: Connection) -> None:
     """The loop without anybody else; tells its peak."""
-    loop = Loop(options.num_parameters)
+    loop = Loop(options.num_parameters, device=options.device)
     for _ in range(3):
         loop.step()
     pipe.send(memory_bytes("VmHWM"))
@@ -117,13 +119,13 @@ def joined(
     import gossamer as gm
     from gossamer.methods import build_method
 
-    loop, ticker = Loop(options.num_parameters, worker), Ticker()
+    loop, ticker = Loop(options.num_parameters, worker, options.device), Ticker()
     told: dict[str, Any] = {"worker": worker}
     peaks: list[int] = []
 
     def hear(kind: str, fields: dict[str, Any]) -> None:
         if kind == "warning":
-            print(f"worker {worker}: {fields['message']}", flush=True)
+            print(f"worker {worker}: {fields['message']}", file=sys.stderr, flush=True)
 
     settings = {"inner_steps": INNER_STEPS, "codec": options.codec}
     run = gm.join(
@@ -231,10 +233,16 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--millions", type=float, default=100.0)
+    parser.add_argument("--device", default="cpu", help="of the model: cpu, cuda or toy")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     options.num_parameters = int(options.millions * 1e6) // TENSORS * TENSORS
     torch.set_num_threads(1)
+    if options.device == "toy":
+        sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+        import toy_device
+
+        toy_device.register()
     row = measure(options)
     print(json.dumps(row) if options.json else json.dumps(row, indent=2))
 

@@ -486,7 +486,7 @@ def test_a_checksum_is_computed_on_the_device() -> None:
 
 WIDTH = 128
 MODEL_BYTES = 8 * WIDTH * WIDTH * 4
-ROUNDS = 4
+ROUNDS = 3
 BY_FRAGMENTS = [
     gm.StreamingDiLoCo(inner_steps=4, fragments=2, fragmentation="balanced", due_steps=1),
     gm.DecoupledDiLoCo(inner_steps=4, fragments=2, quorum=2, due_steps=0),
