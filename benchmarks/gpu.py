@@ -40,9 +40,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import gpu_worker
 import torch
-from gpu_worker import Trial
 from safetensors.torch import load_file
 
 import gossamer as gm
@@ -52,6 +50,11 @@ from gossamer.training.batches import moved
 from gossamer.training.devices import find_device
 from gossamer.training.engine import Engine
 from gossamer.utils.run_files import worker_name
+
+sys.path.append(str(Path(__file__).resolve().parent))  # also where this file is loaded by its path
+
+import gpu_worker
+from gpu_worker import Trial
 
 LOSS_TOLERANCE = 2e-3  # relative, after some dozen steps in fp32
 PARAMETER_TOLERANCE = 1e-5
@@ -215,7 +218,8 @@ def memory(bench: Bench) -> dict[str, Any]:
     needs = plan_memory(
         layout, training, bench.device, method=method, num_replicas=8, free=free
     ).needs[0]
-    planned = sum(needs.sure.values()) + (activation_bytes(task, training) or 0)
+    planned = sum(needs.sure.values()) + needs.rough["temporaries"]
+    planned += activation_bytes(task, training) or 0
     apart = abs(peak - planned) / planned
     return {
         "plan": plan.message, "planned_bytes": planned, "peak_bytes": peak,

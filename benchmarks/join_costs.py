@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import multiprocessing
 import sys
 import tempfile
@@ -31,6 +32,7 @@ import torch
 from torch import nn
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
+JOINER_DONE = FORK.Event()
 TENSORS = 32
 INNER_STEPS = 2
 
@@ -113,9 +115,9 @@ class Ticker:
 
 
 def joined(
-    options: argparse.Namespace, worker: int, address: str, until: int, pipe: Connection
+    options: argparse.Namespace, worker: int, address: str, until: int | None, pipe: Connection
 ) -> None:
-    """The loop by `gm.join`, for `until` rounds after the first; tells what it cost."""
+    """The loop by `gm.join`, for `until` rounds or until the joiner is done; tells its cost."""
     import gossamer as gm
     from gossamer.methods import build_method
 
@@ -142,7 +144,8 @@ def joined(
     with run:
         assert run._process is not None
         first = run.rounds_completed
-        while run.rounds_completed < first + until:
+        last = math.inf if until is None else first + until
+        while run.rounds_completed < last and not JOINER_DONE.is_set():
             before = run.rounds_completed
             loop.step()
             if not run.step(1.0):
@@ -191,8 +194,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         address = pipe.recv()
         rounds = options.rounds
         stays = [
-            started(joined, options, worker, address, 4 * rounds)
-            for worker in range(options.workers - 1)
+            started(joined, options, worker, address, None) for worker in range(options.workers - 1)
         ]
         leaves = started(joined, options, options.workers - 1, address, rounds)
         processes = [coordinator, leaves[0], *(process for process, _ in stays)]
@@ -201,6 +203,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             comes = started(joined, options, options.workers - 1, address, rounds)
             processes.append(comes[0])
             came = comes[1].recv()
+            JOINER_DONE.set()
             stayed = stays[0][1].recv()
         finally:
             for process in processes:
