@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-import gossamer.methods.diloco as diloco_module
+from gossamer.comm import outer_step
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.settings import Measure
@@ -189,13 +189,13 @@ def test_the_first_outer_step_comes_after_exactly_h_inner_steps_and_the_second_a
             log.append(f"inner {step}")
             return super().train_batch(worker, step)
 
-    real_step = diloco_module.nesterov_step_
+    real_step = outer_step.nesterov_step_
 
     def logged_step(*arguments: Any, **options: Any) -> None:
         log.append("outer")
         real_step(*arguments, **options)
 
-    monkeypatch.setattr(diloco_module, "nesterov_step_", logged_step)
+    monkeypatch.setattr(outer_step, "nesterov_step_", logged_step)
     run(Logged(), DiLoCo(inner_steps=3))
     assert log == [
         "inner 0",

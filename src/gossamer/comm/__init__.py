@@ -5,9 +5,11 @@
   `buffers`, `predictions` and `final_average`.
 - `pairs`, `neighbours`, `meetings`, `push`: gossip, which conserves the sum over all workers
   whatever fails; `news` spreads the workers' speeds.
+- `outer_step`: the outer gradient before an average, and the step after it.
 - `coding`, `shown`, `checks`: encoding of payloads, and checks of what is received.
 - `state`, `manifest`, `rounding`: a method's state, for checkpoints and joiners.
 - `syncers`: letters and quorums, for methods with servers.
 
-May import `measure`, `codec`, `mixing`, `training` and the layers below; never a method or runtime.
+May import `measure`, `codec`, `mixing`, `outer`, `training` and the layers below; never a method
+or runtime.
 """

@@ -28,7 +28,7 @@ from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.sharding import gathered
-from gossamer.utils.host_memory import new_like
+from gossamer.training.layout import new_like
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
 _UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged

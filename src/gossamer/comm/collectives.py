@@ -61,7 +61,7 @@ from gossamer.errors import (
     PeerLost,
     TimedOut,
 )
-from gossamer.utils.host_memory import copy_of
+from gossamer.training.layout import copy_of
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
 LAST_LOOK = 0.01  # deadlines: the least time that is given to a message

@@ -198,6 +198,14 @@ class Context(Outlet, Protocol):
     def cuts_averages(self) -> bool:
         """Return whether averages go in segments, so that a broken link is noticed in the first."""
 
+    @property
+    def takes_means_early(self) -> bool:
+        """Return whether an all-reduce adopts its first segments while it sends later ones.
+
+        That saves memory, and changes no result. But it is another order of events, so simulations
+        and replays of earlier releases' tapes do it only with long, encoded vectors.
+        """
+
     def weight(self, worker: int) -> int:
         """Return how much a worker counts in averages: its batch size, or 1 if all are equal."""
 

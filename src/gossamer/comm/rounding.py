@@ -60,13 +60,16 @@ async def average_outer_gradient(
     """All-reduce `delta` in place, and round `state` if a member has received it rounded.
 
     Args:
+        delta: from `outer_gradient`, which has checked it.
         again: see `all_reduce_mean`.
         compresses: `Method.compresses`. If false, joiners get exact values, and votes have no flag.
 
     Returns and raises as `all_reduce_until_complete`.
     """
     flag = Flag(state.is_rounded) if compresses else None
-    agreed = await all_reduce_until_complete(ctx, round_, "outer", delta, again=again, flag=flag)
+    agreed = await all_reduce_until_complete(
+        ctx, round_, "outer", delta, again=again, flag=flag, is_finite=True
+    )
     if flag is not None and flag.is_set:
         await ctx.compute(round_as_sent_, state.anchor, ROUNDED_ANCHOR["parameters"])
         await ctx.compute(round_as_sent_, state.momentum, ROUNDED_ANCHOR["state.momentum"])

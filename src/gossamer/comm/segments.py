@@ -112,11 +112,11 @@ class Pipeline:
     def lag(self) -> int:
         """Return how many segments a worker averages before it takes the first means of the others.
 
-        Encoded means take memory of their own until they are taken. Of a long vector they are taken
-        as soon as contributions have arrived that left after them, which costs no time.
+        Means take memory of their own until they are taken. So they are taken as soon as
+        contributions have arrived that left after them, which costs no time.
         """
         is_costly = len(self) > SEGMENTS_MAX and self.segments[0].pieces
-        return _AHEAD + 1 if is_costly else len(self)
+        return _AHEAD + 1 if is_costly or self._ctx.takes_means_early else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:
         """Send the contributions up to segment `index + _AHEAD`; return the flight of `index`."""

@@ -47,9 +47,9 @@ import torch
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
+from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState, average_outer_gradient
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.replica import Replica
 
 
@@ -87,19 +87,17 @@ class DiLoCo(Method):
         replica = ctx.replica
         async for round_ in ctx.rounds(state):
             await ctx.train(self.inner_steps)
-            delta = ctx.scratch()
-            await ctx.compute(torch.sub, state.anchor, replica.parameters, out=delta)
+            delta = await outer_gradient(ctx, state.anchor)
             again = partial(torch.sub, state.anchor, replica.parameters, out=delta)
             agreed = await average_outer_gradient(
                 ctx, round_, state, delta, again=again, compresses=self.compresses
             )
-            await ctx.compute(
-                nesterov_step_,
+            await outer_step(
+                ctx,
                 state.anchor,
                 state.momentum,
                 delta,
                 learning_rate=self.outer_learning_rate,
                 momentum=self.outer_momentum,
             )
-            await ctx.compute(replica.parameters.copy_, state.anchor)
             await synchronise_buffers(ctx, agreed, agreed.members.workers)

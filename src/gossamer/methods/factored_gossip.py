@@ -62,14 +62,13 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.predictions import group_js_distance
-from gossamer.comm.shown import check_finite
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.mixing.subsets import select_subset
-from gossamer.outer.nesterov import nesterov_step_
-from gossamer.training.layout import ParameterLayout, gather, scatter
+from gossamer.training.layout import ParameterLayout, gather, new_like, scatter
 from gossamer.training.replica import Replica
 
 Mix = Literal["none", "pair", "global"]
@@ -168,25 +167,21 @@ class FactoredGossip(Method):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FactoredGossipState, state)
-        replica = ctx.replica
         async for round_ in ctx.rounds(state):
             async with ctx.task_group() as tasks:
                 mix1 = tasks.start(self._mix1(ctx, round_, state))
                 await ctx.train(self.inner_steps)
-                delta = ctx.scratch()
-                await ctx.compute(torch.sub, state.point, replica.parameters, out=delta)
-                await ctx.compute(check_finite, ctx, delta, "outer gradient")
+                delta = await outer_gradient(ctx, state.point)
             state.point = mix1.result()  # x; nothing needs z any longer, nor its memory
             await self._mix2(ctx, round_, delta)
-            await ctx.compute(
-                nesterov_step_,
+            await outer_step(
+                ctx,
                 state.point,
                 state.momentum,
                 delta,
                 learning_rate=self.outer_learning_rate,
                 momentum=self.outer_momentum,
             )
-            await ctx.compute(replica.parameters.copy_, state.point)
             await synchronise_buffers(ctx, round_, self._buffer_group(ctx, round_))
 
     async def _mix1(self, ctx: Context, round_: Round, state: FactoredGossipState) -> Tensor:
@@ -202,7 +197,7 @@ class FactoredGossip(Method):
         """Return Mix1(z) with full weight; z itself if there is nobody to mix with."""
         point = state.point
         if self.mix1 == "global":
-            base = torch.empty_like(point)
+            base = new_like(point)
             await average_survivors(ctx, round_, "mix1", point, out=base)
             return base
         partner = self._partner(ctx, round_, "mix1") if self.mix1 == "pair" else None

@@ -60,14 +60,14 @@ from torch import Tensor
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbours, swap
 from gossamer.comm.news import News, RoundTime, steps_by_speed
+from gossamer.comm.outer_step import outer_step
 from gossamer.comm.shown import PeerView
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
-from gossamer.outer.nesterov import nesterov_step_
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
 Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by peer
@@ -158,20 +158,19 @@ class GASLoC(Method):
             )
             neighbours = graph.neighbours(ctx.worker)
             news = News(state.news, ctx.num_workers)
-            point = await ctx.compute(replica.parameters.clone)
+            point = await ctx.compute(copy_of, replica.parameters)
             await self._train(ctx, round_, news, [peer for peer, _ in neighbours])
             await self._mix(ctx, round_, news, neighbours)
             delta = ctx.scratch()
             await ctx.compute(torch.sub, point, replica.parameters, out=delta)
-            await ctx.compute(
-                nesterov_step_,
+            await outer_step(
+                ctx,
                 point,
                 state.momentum,
                 delta,
                 learning_rate=self.outer_learning_rate,
                 momentum=self.outer_momentum,
             )
-            await ctx.compute(replica.parameters.copy_, point)
             await mix_buffers(ctx, round_, neighbours)
 
     async def _train(self, ctx: Context, round_: Round, news: News, peers: Sequence[int]) -> None:

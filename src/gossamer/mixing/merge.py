@@ -14,9 +14,8 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
-from gossamer.training.layout import BLOCK_VALUES, blocks_of
+from gossamer.training.layout import BLOCK_VALUES, blocks_of, new_like
 from gossamer.utils.heartbeat import beat
-from gossamer.utils.host_memory import new_like
 from gossamer.utils.tensors import as_one_call
 
 CANCELLED = 1e-6

@@ -6,13 +6,19 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from gossamer.training.layout import blocks_of, gather, scatter
+from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import as_one_call
 
 
 @as_one_call
 def nesterov_step_(
-    point: Tensor, velocity: Tensor, delta: Tensor, *, learning_rate: float, momentum: float
+    point: Tensor,
+    velocity: Tensor,
+    delta: Tensor,
+    *,
+    learning_rate: float,
+    momentum: float,
+    copy_to: Tensor | None = None,
 ) -> None:
     """Do one outer step in place: `v <- mu v + Delta; z <- z - lr (Delta + mu v)`.
 
@@ -22,13 +28,17 @@ def nesterov_step_(
         delta: Delta, [P], outer gradient, start minus end, so that it is subtracted; kept.
         learning_rate: lr, outer learning rate. The effective rate is lr / (1 - mu).
         momentum: mu in [0, 1).
+        copy_to: [P], receives the new z too, while it is in the cache.
     """
     if point.is_meta:  # nothing to compute, and torch works out shapes at length
         return
-    for z, v, d in blocks_of(point, velocity, delta):
+    copies = () if copy_to is None else (copy_to,)
+    for z, v, d, *others in blocks_of(point, velocity, delta, *copies):
         v.mul_(momentum).add_(d)
         z.add_(d, alpha=-learning_rate)
         z.add_(v, alpha=-learning_rate * momentum)
+        for other in others:
+            other.copy_(z)
 
 
 def nesterov_step_on_(
@@ -41,8 +51,10 @@ def nesterov_step_on_(
     momentum: float,
 ) -> None:
     """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
-    some = gather(point, slices)
-    its_velocity = gather(velocity, slices)
-    nesterov_step_(some, its_velocity, delta, learning_rate=learning_rate, momentum=momentum)
-    scatter(point, slices, some)
-    scatter(velocity, slices, its_velocity)
+    if point.is_meta:
+        return
+    parts = delta.split([piece.stop - piece.start for piece in slices]) if slices else ()
+    for piece, part in zip(slices, parts, strict=True):
+        nesterov_step_(
+            point[piece], velocity[piece], part, learning_rate=learning_rate, momentum=momentum
+        )

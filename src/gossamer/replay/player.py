@@ -181,6 +181,7 @@ class Player:
         self._ctx = self._new_context(engine)
         self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
         self._ctx.answers_between_steps = self.part.about.get("answers_between_steps", False)
+        self._ctx.takes_means_early = self.part.about.get("takes_means_early", False)
         self.state: MethodState | None = None
         self.task: asyncio.Task[None] | None = None
 

@@ -119,6 +119,7 @@ class WorkerContext(Outlet, Mail):
             ended.
         continues, estimates_tokens, answers_between_steps: see
             `gossamer.comm.syncers.letters.LetterContext`.
+        takes_means_early: see `gossamer.comm.context.Context`.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -127,6 +128,7 @@ class WorkerContext(Outlet, Mail):
     failure: str | None = None
     estimates_tokens: bool = True
     answers_between_steps: bool = False
+    takes_means_early: bool = False
 
     def __init__(
         self,

@@ -24,6 +24,7 @@ from torch import Tensor
 import gossamer.errors
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.sharding.placement import Placement
+from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.heartbeat import beat, listening
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -219,6 +220,7 @@ class ShardGroup:
     # --------------------------------------------------------------------------- on the other ranks
 
     def _serve(self) -> None:
+        use_share_of_cores()
         with suppress(RunFailed):  # the user's thread notices that in its own group
             while line := self._receive(0):
                 reply: dict[str, Any] = {"left": True} if self._closing.is_set() else {}

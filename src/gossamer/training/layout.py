@@ -13,10 +13,14 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.sharding import ShardedTensor
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.host_memory import returned_memory
 
 BLOCK_VALUES = 1 << 17  # a few such pieces fit a core's cache
-# Each operation on a sharded block is a message to all ranks, and should have work for all.
+# Each operation on a sharded block is a message to all ranks, and should have work for all. On a
+# device it is a kernel launch.
 SHARDED_BLOCKS, SHARDED_BLOCK_VALUES = 32, 1 << 21
+_HUGE_PAGE_BYTES = 2 << 20
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 """Names of a module inside what `torch.compile` and activation checkpointing put around it."""
 
@@ -191,11 +195,29 @@ def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
     return tuple(merged)
 
 
+def new_like(values: Tensor, dtype: torch.dtype | None = None) -> Tensor:
+    """Return `torch.empty_like(values)`; for a large one on the host, in `returned_memory`."""
+    dtype = dtype or values.dtype
+    num_bytes = values.numel() * dtype.itemsize
+    if num_bytes < _HUGE_PAGE_BYTES or type(values) is not Tensor or not values.is_cpu:
+        return torch.empty_like(values, dtype=dtype)
+    return returned_memory(num_bytes).view(dtype).view(values.shape)
+
+
+def copy_of(vector: Tensor) -> Tensor:
+    """Return a copy of a vector, in the memory of `new_like`."""
+    return new_like(vector).copy_(vector)
+
+
 def gather(flat: Tensor, slices: Sequence[slice]) -> Tensor:
     """The selected elements of `flat`, contiguous, in a tensor of their own."""
     if flat.is_meta:  # nothing to copy, and torch works out shapes at length
         return torch.empty(sum(s.stop - s.start for s in slices), dtype=flat.dtype, device="meta")
-    return torch.cat([flat[s] for s in slices]) if slices else flat.new_empty(0)
+    parts = [flat[s] for s in slices]
+    numel = sum(part.numel() for part in parts)
+    if BLOCK_VALUES < numel <= flat.numel() and type(flat) is Tensor:
+        return torch.cat(parts, out=new_like(flat[:numel]))
+    return torch.cat(parts) if parts else flat.new_empty(0)
 
 
 def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
@@ -213,12 +235,14 @@ def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Yield matching views of vectors of equal length, block by block.
 
     Arithmetic in several passes then reads each block from memory once, and its temporaries have
-    the size of a block. On large models that halves the time.
+    the size of a block. On large models that halves the time. Each block is a heartbeat.
     """
     size = BLOCK_VALUES
-    if any(isinstance(vector, ShardedTensor) for vector in vectors):
+    if not vectors[0].is_cpu or any(isinstance(vector, ShardedTensor) for vector in vectors):
         size = max(SHARDED_BLOCK_VALUES, -(-vectors[0].numel() // SHARDED_BLOCKS))
     if vectors[0].numel() <= size:
         yield vectors
-    else:
-        yield from zip(*(torch.split(vector, size) for vector in vectors), strict=True)
+        return
+    for blocks in zip(*(torch.split(vector, size) for vector in vectors), strict=True):
+        yield blocks
+        beat()

@@ -2,7 +2,8 @@
 
 Files: `files` (atomic writes), `text_files`, `stored_tensors`, `checkpoint_folders`, and
 `run_files` (the names in a run's folder). Text for people: `units`, `shell`, `urls`. The process:
-`signals`, `heartbeat`, `host_memory`, `gc_tuning`. Reproducibility: `seeding`, `fingerprint`.
+`signals`, `heartbeat`, `host_memory`, `cores`, `gc_tuning`. Reproducibility:
+`seeding`, `fingerprint`.
 
 May import only `errors` and `migrations`.
 """

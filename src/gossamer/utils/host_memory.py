@@ -18,7 +18,6 @@ from torch import Tensor
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # <malloc.h>
 
 _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page costs time as well
-_HUGE_PAGE_BYTES = 2 << 20
 _SPARE_BYTES = 16 << 20
 _POOLS = 2
 
@@ -59,17 +58,3 @@ def returned_memory(num_bytes: int) -> Tensor:
         with suppress(OSError):  # a kernel that has none
             block.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(block, dtype=torch.uint8)
-
-
-def new_like(values: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-    """Return `torch.empty_like(values)`; for a large one on the host, in `returned_memory`."""
-    dtype = dtype or values.dtype
-    num_bytes = values.numel() * dtype.itemsize
-    if num_bytes < _HUGE_PAGE_BYTES or type(values) is not Tensor or not values.is_cpu:
-        return torch.empty_like(values, dtype=dtype)
-    return returned_memory(num_bytes).view(dtype).view(values.shape)
-
-
-def copy_of(vector: Tensor) -> Tensor:
-    """Return a copy of a vector, in the memory of `new_like`."""
-    return new_like(vector).copy_(vector)

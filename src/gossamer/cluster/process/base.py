@@ -45,6 +45,7 @@ from gossamer.runtime.peers import Peers
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import current_device, device_thread, numerics_of
 from gossamer.training.replica import Replica
+from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
 
 Events = Callable[[str, dict[str, Any]], None]
@@ -93,6 +94,8 @@ class Process(Participant):
         self._device = self._replica.parameters.device
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
+        if self._is_large:
+            self._arithmetic.submit(use_share_of_cores)
         self.progress = ProcessProgress()
         self._copier = Copier(self._device, self.progress.run)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
@@ -436,6 +439,7 @@ class Process(Participant):
             "beside": ctx.computes_in_thread,
             "estimates_tokens": ctx.estimates_tokens,
             "answers_between_steps": ctx.answers_between_steps,
+            "takes_means_early": ctx.takes_means_early,
         }
         return self._tape.part({**entry, **about, **ways})
 
@@ -600,4 +604,5 @@ class Process(Participant):
             endpoint_copies=True,
         )
         ctx.answers_between_steps = self._trainer.has_costly_copies
+        ctx.takes_means_early = True
         return ctx

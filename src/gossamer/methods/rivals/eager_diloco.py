@@ -57,9 +57,9 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.outer_step import outer_step
 from gossamer.comm.shown import check_finite
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.replica import Replica
 
 
@@ -117,15 +117,14 @@ class EagerDiLoCo(Method):
             state.group = len(agreed.members.workers)
             await ctx.compute(mean.add_, delta, alpha=1 / state.group)
             state.latest, delta = delta, state.latest
-            await ctx.compute(
-                nesterov_step_,
+            await outer_step(
+                ctx,
                 state.anchor,
                 state.momentum,
                 mean,
                 learning_rate=self.outer_learning_rate,
                 momentum=self.outer_momentum,
             )
-            await ctx.compute(replica.parameters.copy_, state.anchor)
             await synchronise_buffers(ctx, agreed, agreed.members.workers)
 
     async def _average(
