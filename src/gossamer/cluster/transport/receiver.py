@@ -52,7 +52,7 @@ from gossamer.utils.tensors import raw_bytes
 
 _log = logging.getLogger(__name__)
 _PROGRESS_S = 0.2  # between progress replies; one is also sent when the bytes have doubled
-_FIRST_LOOK_S = 0.02  # at a payload that is being fetched; the waits double up to `_PROGRESS_S`
+_FIRST_LOOK_S = 0.05  # at a payload that is being fetched; the waits double up to `_PROGRESS_S`
 _WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
 _RETRIED = (Reason.TRUNCATED, Reason.UNREACHABLE)  # a broken connection looks like the first
@@ -275,23 +275,27 @@ class Receiver:
         """Read the manifest, have the payload fetched, and report progress to the sender."""
         arrival = await self._arrival(entry, context, watchdog)
         meter = self.route_to(entry.header.sender).received
-        longest_s = min(_PROGRESS_S, self.limits.keepalive / 8)
-        wait_s = min(_FIRST_LOOK_S, longest_s)
+        loop = asyncio.get_running_loop()
+        period_s = min(_PROGRESS_S, self.limits.keepalive / 8)
+        wait_s = min(_FIRST_LOOK_S, period_s)
+        reported_at = loop.time()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await arrival.is_over.wait()
-            wait_s = min(2 * wait_s, longest_s)
+            wait_s = min(2 * wait_s, period_s)
             is_over = arrival.is_over.is_set()  # before the bytes are read, which a thread counts
             if (more := arrival.fetch.moved_bytes - entry.received) > 0:
                 entry.received += more
                 self.counters.bytes_received += more
-                meter.add(more, asyncio.get_running_loop().time())
+                meter.add(more, loop.time())
             if is_over:
                 break
             if more > 0 or arrival.is_outdated():
                 watchdog.feed()
-                await self._reply(context, Reply("progress", entry.received))
+                if loop.time() - reported_at >= period_s:  # on a fast link a payload needs none
+                    reported_at = loop.time()
+                    await self._reply(context, Reply("progress", entry.received))
         watchdog.feed()
         if (error := arrival.fetch.error) is not None:
             entry.drop_payload()
