@@ -131,6 +131,12 @@ def finish_queued(device: torch.device) -> None:
         torch.cuda.current_stream(device).synchronize()
 
 
+def finish_all(device: torch.device) -> None:
+    """Wait for the work in all streams of a CUDA device."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+
+
 def numerics_of(device: torch.device) -> dict[str, Any]:
     """Return what the last bits of results depend on, besides seed and data."""
     known = Path("/proc/cpuinfo").read_text().splitlines() if _HAS_CPUINFO else []
@@ -172,9 +178,11 @@ def _copied(tensor: Tensor, device: torch.device) -> Tensor:
     copy = torch.empty_like(tensor, device=device)
     pieces = zip(*(each.view(-1).split(_PIECE_VALUES) for each in (tensor, copy)), strict=True)
     if tensor.is_cpu and copy.is_cuda:
-        _upload(pieces, device)
+        with current_device(device):
+            _upload(pieces, device)
     elif tensor.is_cuda and copy.is_cpu:
-        _download(pieces, tensor.device)
+        with current_device(tensor.device):
+            _download(pieces, tensor.device)
     else:
         for source, target in pieces:
             target.copy_(source)

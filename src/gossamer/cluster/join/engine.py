@@ -24,7 +24,7 @@ from gossamer.cluster.join.site import ALONE, Site, described, raisable
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
-from gossamer.training.devices import finish_queued, to_device, to_host
+from gossamer.training.devices import finish_all, finish_queued, to_device, to_host
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.tensors import is_finite
@@ -359,6 +359,8 @@ class UserEngine:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
             command = self.site.broadcast(self._next_command)
+            if self.site.size > 1:  # the threads that compute on shares may use another stream
+                finish_all(self.values.device)
             if command.get("method_is_new"):
                 self._behind = set()
                 self._written = set(self._all_slots)
