@@ -173,10 +173,12 @@ def test_jobs_return_results_and_errors(group: ShardGroup) -> None:
         group.start(_sum_or_fail, ones, 2).result()
 
 
-def test_a_rank_that_leaves_ends_the_others_calls() -> None:
+def test_a_rank_that_leaves_ends_the_others_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.sharding.group.TICK_S", 0.02)
     with shard_groups(3) as groups:
         values = sharded(groups[0], vector(0))
         groups[1].close()
+        groups[0]._thread.join()
         with pytest.raises(RunFailed, match="a process of this site has ended"):
             values.add_(1)
 

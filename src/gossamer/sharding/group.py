@@ -16,6 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import torch
@@ -30,9 +31,17 @@ from gossamer.utils.heartbeat import beat, listening
 F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
+_LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving
 _FRAME_BYTES = 1024  # most lines fit; the rest of a longer one follows
 _LINE, _VALUES = 0, 1  # gloo's tags
 _POLL_S, _POLL_MAX_S = 0.001, 0.05
+_EXPECTED = (
+    GossamerError,
+    MemoryError,
+    OSError,
+    RuntimeError,
+    ValueError,
+)  # of values and machines
 _FUNCTIONS: dict[str, Callable[..., Any]] = {}
 
 
@@ -64,6 +73,13 @@ class Stored(NamedTuple):
 
     key: int
     shard: Shard
+
+
+@dataclass(frozen=True)
+class OnFirstRank:
+    """An argument that stands for a plain, flat tensor: as a `Shard` the first rank has all."""
+
+    values: Tensor
 
 
 @runtime_checkable
@@ -99,6 +115,7 @@ class ShardGroup:
         self._released = deque[int]()  # the garbage collector adds to it, in any thread
         self._jobs: dict[int, Future[Any]] = {}
         self._beats = Counter[int]()  # of each job
+        self._num_calls = 0  # that a rank other than the first has served
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._failure: RunFailed | None = None
@@ -149,7 +166,10 @@ class ShardGroup:
     def close(self) -> None:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
         self._closing.set()
-        self._thread.join(timeout=20 * TICK_S)
+        seen = None
+        while self._thread.is_alive() and seen != self._num_calls:  # or the first rank is frozen
+            seen = self._num_calls
+            self._thread.join(timeout=_LAST_TICKS * TICK_S)
         for value in self.kept.values():
             getattr(value, "close", lambda: None)()
         self.kept.clear()
@@ -161,8 +181,8 @@ class ShardGroup:
         """Run an `on_ranks` function on all ranks, and wait for them.
 
         Args:
-            args: JSON, dtypes, `Placement`s, tensors of a few values, and handles, for each of
-                which the function gets a `Shard`.
+            args: JSON, dtypes, `Placement`s, tensors of a few values, and handles or
+                `OnFirstRank`, for each of which the function gets a `Shard`.
 
         Returns:
             `Stored` if the function returns a `Shard`; `gossamer.sharding.call` makes a handle of
@@ -170,28 +190,42 @@ class ShardGroup:
 
         Raises the error of the first rank that has one, and `RunFailed` if a rank has ended.
         """
-        arguments = json.dumps(args, default=_encoded)
+        plain: list[Tensor] = []
+
+        def encoded(value: object) -> dict[str, Any]:
+            if not isinstance(value, OnFirstRank):
+                return _encoded(value)
+            plain.append(value.values)
+            return {"$first": [len(plain) - 1, len(value.values), value.values.dtype]}
+
+        arguments = json.dumps(args, default=encoded)
         with self._lock:
             key = next(self._keys)
             released = [self._released.popleft() for _ in range(len(self._released))]
             line = f'["{_name_of(function)}",{key},{released},{arguments}]'
             for rank in range(1, self.size):
                 self._send(line, rank)
-            error: Exception | None = None
             try:
-                result = self._run(line)
-            except Exception as own:  # noqa: BLE001  # raised below, when all have answered
-                result, error = None, own
-            replies = [self._decoded(self._receive(rank)) for rank in range(1, self.size)]
-            if any(reply.get("left") for reply in replies):
-                self._failure = _ended("it has left the run")
-        error = error or next((_raisable(*r["error"]) for r in replies if "error" in r), None)
-        if error is not None:
-            self.release(key)
-            raise error
+                result = self._run(line, plain)
+            except BaseException:
+                self._replies(key, has_failed=True)
+                raise
+            replies = self._replies(key, has_failed=False)
         if isinstance(result, Shard):
             return Stored(key, result)
-        return [result, *(reply["result"] for reply in replies)]
+        return [result, *replies]
+
+    def _replies(self, key: int, *, has_failed: bool) -> list[Any]:
+        """Return the other ranks' results of a call; raise their first error unless it has one."""
+        replies = [self._decoded(self._receive(rank)) for rank in range(1, self.size)]
+        if any(reply["left"] for reply in replies):
+            self._failure = _ended("it has left the run")
+        errors = [reply["error"] for reply in replies if "error" in reply]
+        if errors or has_failed:
+            self.release(key)
+        if errors and not has_failed:
+            raise _raisable(*errors[0])
+        return [reply.get("result") for reply in replies]
 
     def start(self, function: Callable[..., Any], *args: Any) -> ShardJob:
         """Begin an `on_ranks` function in a new thread of each rank; for arguments see `call`.
@@ -221,24 +255,37 @@ class ShardGroup:
 
     def _serve(self) -> None:
         use_share_of_cores()
+        idle = 0  # ticks in a row since `close`
         with suppress(RunFailed):  # the user's thread notices that in its own group
             while line := self._receive(0):
-                reply: dict[str, Any] = {"left": True} if self._closing.is_set() else {}
-                try:
-                    result = self._run(line)
-                    reply["result"] = None if isinstance(result, Shard) else result
-                    del result
-                    text = json.dumps(reply, default=_encoded)
-                except Exception as error:  # noqa: BLE001  # raised in the first process
-                    failure = [type(error).__mro__, f"{error} (on rank {self.rank} of the site)"]
-                    text = json.dumps({"error": failure}, default=lambda kind: kind.__name__)
-                self._send(text, 0)
+                self._num_calls += 1
+                is_tick = line.startswith(f'["{_name_of(_nothing)}"')
+                idle = idle + 1 if is_tick and self._closing.is_set() else 0
+                self._answer(line, leaves=idle >= _LAST_TICKS)
         self._backend = None
+
+    def _answer(self, line: str, *, leaves: bool) -> None:
+        """Run a call, and reply. After an error that nobody expects, this rank serves no more."""
+        reply: dict[str, Any] = {"left": leaves}
+        try:
+            result = self._run(line)
+            reply["result"] = None if isinstance(result, Shard) else result
+        except _EXPECTED as error:
+            reply["error"] = self._described(error)
+        except BaseException as error:
+            reply = {"left": True, "error": self._described(error)}
+            raise
+        finally:
+            self._send(json.dumps(reply, default=_encoded), 0)
+
+    def _described(self, error: BaseException) -> tuple[list[str], str]:
+        kinds = [kind.__name__ for kind in type(error).__mro__]
+        return kinds, f"{error} (on rank {self.rank} of the site)"
 
     # -------------------------------------------------------------------------------------- helpers
 
-    def _run(self, line: str) -> Any:
-        name, key, released, args = self._decoded(line)
+    def _run(self, line: str, plain: Sequence[Tensor] = ()) -> Any:
+        name, key, released, args = self._decoded(line, plain)
         for each in released:
             self._shards.pop(each, None)
         with torch.no_grad():
@@ -247,10 +294,14 @@ class ShardGroup:
             self._shards[key] = result
         return result
 
-    def _decoded(self, line: str) -> Any:
+    def _decoded(self, line: str, plain: Sequence[Tensor] = ()) -> Any:
         def decode(fields: dict[str, Any]) -> Any:
             if "$shard" in fields:
                 return self.shard(fields["$shard"])
+            if "$first" in fields:
+                index, numel, kind = fields["$first"]
+                own = torch.empty(0, dtype=kind, device="cpu") if self.rank else plain[index]
+                return Shard(Placement.of([numel], [0]), own)
             if "$placement" in fields:
                 return Placement.of(*fields["$placement"])
             if "$dtype" not in fields:
@@ -340,8 +391,11 @@ def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> No
             with listening(lambda: group._beats.update([number])):
                 result = function(group, *args)
             done.set_result(result)
-        except Exception as error:  # noqa: BLE001  # raised by `ShardJob.poll`
+        except _EXPECTED as error:
             done.set_exception(error)
+        except BaseException as error:
+            done.set_exception(error)
+            raise
 
     threading.Thread(target=run, name="gossamer-shard-job", daemon=True).start()
 

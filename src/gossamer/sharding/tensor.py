@@ -20,7 +20,7 @@ from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
-from gossamer.sharding.group import Shard, ShardGroup, Stored, on_ranks
+from gossamer.sharding.group import OnFirstRank, Shard, ShardGroup, Stored, on_ranks
 from gossamer.sharding.placement import Placement
 
 FEW_VALUES = 2048  # a new tensor of fewer, such as flags or counters, is a plain one
@@ -138,7 +138,7 @@ def placed(group: ShardGroup, values: Tensor, placement: Placement) -> ShardedTe
     if isinstance(values, ShardedTensor) and values.placement == placement:
         return values
     target = new_sharded(group, placement, values.dtype)
-    group.call(_move, _handle_of(group, values), target)
+    group.call(_move, _argument(values), target)
     return _reshaped(target, values.shape)
 
 
@@ -147,7 +147,7 @@ def gathered(values: Tensor) -> Tensor:
     if not isinstance(values, ShardedTensor):
         return values
     whole = torch.empty(values.shape, dtype=values.dtype, device="cpu")
-    values.group.call(_move, values, _handle_of(values.group, whole))
+    values.group.call(_move, values, _argument(whole))
     return whole
 
 
@@ -155,17 +155,11 @@ def _reshaped(values: ShardedTensor, shape: Sequence[int]) -> ShardedTensor:
     return ShardedTensor(values._values_of, values._first, shape)
 
 
-def _handle_of(group: ShardGroup, values: Tensor) -> ShardedTensor:
-    """Return a handle of a tensor; a plain one is all on the first rank, and is not copied."""
+def _argument(values: Tensor) -> ShardedTensor | OnFirstRank:
+    """Return a tensor as the argument of a call; a contiguous one is not copied."""
     if isinstance(values, ShardedTensor):
         return values
-    flat = values.detach().contiguous().view(-1)
-    name = f"plain {id(flat)}"
-    group.kept[name] = flat
-    try:
-        return call(group, _take_kept, name, flat.numel(), flat.dtype)
-    finally:
-        del group.kept[name]
+    return OnFirstRank(values.detach().contiguous().view(-1))
 
 
 # ---------------------------------------------------------------------------------- operations
@@ -216,7 +210,7 @@ def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
     if op is torch.ops.aten.copy_.default and named["src"].shape == like.shape:
         source = named["src"]
         if source.dtype is like.dtype and getattr(source, "placement", None) != placement:
-            group.call(_move, _handle_of(group, source), like)  # without a copy between
+            group.call(_move, _argument(source), like)  # without a copy between
             return like
     operands = tree_map_only(Tensor, operand, _for_ranks(named))
     if written:
@@ -247,7 +241,7 @@ def _concatenated(named: dict[str, Any]) -> Any:
     if any(tensor.dim() != 1 for tensor in tensors):
         return NotImplemented
     group = next(tensor.group for tensor in tensors if isinstance(tensor, ShardedTensor))
-    return call(group, _concatenate, [_handle_of(group, tensor) for tensor in tensors])
+    return call(group, _concatenate, [_argument(tensor) for tensor in tensors])
 
 
 def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
@@ -281,7 +275,7 @@ def _in_first_process(op: OpOverload, named: dict[str, Any]) -> Any:
     result = op(**tree_map_only(ShardedTensor, lambda handle: whole[id(handle)], named))
     changed = {id(whole[id(v)]): v for v in _written(op, named) if id(v) in handles}
     for handle in changed.values():
-        handle.group.call(_move, _handle_of(handle.group, whole[id(handle)]), handle)
+        handle.group.call(_move, _argument(whole[id(handle)]), handle)
     return tree_map_only(Tensor, lambda tensor: changed.get(id(tensor), tensor), result)
 
 
@@ -303,12 +297,6 @@ def _allocate(
 ) -> Shard:
     local = torch.empty(placement.local_numel(group.rank), dtype=dtype, device=group.device)
     return Shard(placement, local if value is None else local.fill_(value))
-
-
-@on_ranks
-def _take_kept(group: ShardGroup, name: str, numel: int, dtype: torch.dtype) -> Shard:
-    local = torch.empty(0, dtype=dtype, device="cpu") if group.rank else group.kept[name]
-    return Shard(Placement.of([numel], [0]), local)
 
 
 @on_ranks

@@ -274,14 +274,16 @@ class GroupSite:
         return total.tolist()
 
     def close(self) -> None:
+        # A program without `run.finish` may have destroyed all groups before its end.
+        destroys = self._control is not None and self._is_everybody and dist.is_initialized()
+        if destroys:  # first, as that ends the waits of the others, and the first may yet save
+            dist.destroy_process_group(self._control)
+            self._control = None
         if self._shards is not None:
             self._shards.close()
-        # A program without `run.finish` may have destroyed all groups before its end.
-        if self._control is not None and self._is_everybody and dist.is_initialized():
-            dist.destroy_process_group(self._control)
+        if destroys:
             dist.destroy_process_group(self._for_shards)
             del self._for_shards
-            self._control = None
 
     @contextmanager
     def _peers_alive(self) -> Iterator[None]:

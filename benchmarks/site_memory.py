@@ -1,0 +1,189 @@
+"""The host memory that `gm.join` adds to each rank of a site that trains a Llama with FSDP2.
+
+    python benchmarks/site_memory.py --millions 100
+
+A site trains alone, and then with a second one by `gm.join`: once without a folder, in which run
+the second site leaves and joins again, and once with a checkpoint in each round. Each rank notes
+its peaks of resident memory, within `run.step` and outside it. The figure is the largest
+excess of any rank over the same phase of the site alone, in multiples P of the model's fp32 bytes.
+`--once` only trains, without a folder: for the largest model that the machine holds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import tempfile
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from join_costs import INNER_STEPS, coordinate, forget_peak, memory_bytes, started
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from transformers import LlamaConfig, LlamaForCausalLM
+
+import gossamer as gm
+from gossamer.methods import build_method
+from gossamer.utils.host_memory import return_unused_memory
+
+WIDTH, VOCABULARY, TOKENS = 768, 2048, 16
+Row = dict[str, Any]
+
+
+def llama(millions: float) -> LlamaForCausalLM:
+    """Return a model of about this size, without values."""
+    config = LlamaConfig(
+        vocab_size=VOCABULARY,
+        hidden_size=WIDTH,
+        intermediate_size=8 * WIDTH // 3,
+        num_attention_heads=12,
+        num_hidden_layers=max(1, round(millions * 1e6 / (12 * WIDTH**2))),
+    )
+    with torch.device("meta"):
+        return LlamaForCausalLM(config)
+
+
+class ShardedLoop:
+    """One rank's training: AdamW on a sharded Llama, which learns to count."""
+
+    def __init__(self, millions: float, worker: int) -> None:
+        self.model = model = llama(millions)
+        mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+        for part in (*model.model.layers, model):
+            fully_shard(part, mesh=mesh)
+        model.to_empty(device="cpu")
+        model.model.rotary_emb = type(model.model.rotary_emb)(model.config)
+        torch.manual_seed(dist.get_rank())
+        for own in (parameter.to_local().data for parameter in model.parameters()):
+            own.normal_(std=0.02) if own.dim() > 1 else own.fill_(1.0)
+        self.optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+        torch.manual_seed(100 * worker + dist.get_rank())
+
+    def step(self) -> torch.Tensor:
+        tokens = torch.arange(TOKENS)[None] + torch.randint(8, ())
+        self.optimizer.zero_grad()
+        loss = self.model(input_ids=tokens, labels=tokens).loss
+        loss.backward()
+        self.optimizer.step()
+        return loss.detach()
+
+
+def peak() -> int:
+    """Return the peak since the last call; memory that is merely kept for reuse is returned."""
+    highest = memory_bytes("VmHWM")
+    return_unused_memory()
+    forget_peak()
+    return highest
+
+
+def be_rank(options: argparse.Namespace, job: Row, rank: int, pipe: Connection) -> None:
+    """Train for the job's rounds; send the peaks in and between the steps, and the losses."""
+    store = dist.FileStore(job["store"], options.ranks)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=options.ranks)
+    loop = ShardedLoop(options.millions, job["worker"])
+    run = None
+    peak()
+    if job["address"] is not None:
+        method = build_method(options.method, {"inner_steps": INNER_STEPS, "codec": options.codec})
+        run = gm.join(
+            job["address"],
+            method=method,
+            model=loop.model,
+            optimizer=loop.optimizer,
+            site=dist.group.WORLD,
+            worker=job["worker"],
+            folder=job.get("saves_to"),
+        ).start()
+    rows = [{"between": peak(), "round": -1}]
+    for step in range(job["rounds"] * INNER_STEPS):
+        loss = loop.step()
+        row = {"within": peak(), "round": step // INNER_STEPS, "loss": float(loss)}
+        began_s = time.monotonic()
+        if run is not None:
+            run.step(loss, num_samples=TOKENS)
+        rows.append({**row, "between": peak(), "pause_s": time.monotonic() - began_s})
+    pipe.send(rows)
+    dist.barrier()
+    os._exit(0)
+
+
+class Site:
+    """The ranks of one site, started."""
+
+    def __init__(self, options: argparse.Namespace, folder: Path, **job: Any) -> None:
+        job["store"] = str(Path(tempfile.mkdtemp(dir=folder)) / "store")
+        self._ranks = [started(be_rank, options, job, rank) for rank in range(options.ranks)]
+
+    def rows(self) -> list[list[Row]]:
+        """Wait for the end, and return each rank's rows."""
+        rows = [pipe.recv() for _, pipe in self._ranks]
+        for process, _ in self._ranks:
+            process.join()
+        return rows
+
+
+def together(
+    options: argparse.Namespace, folder: Path, *, rejoins: bool, **job: Any
+) -> list[list[list[Row]]]:
+    """Return the rows of a site that stays, of a second one, and of that one's successor."""
+    coordinator, pipe = started(coordinate, options, Path(tempfile.mkdtemp(dir=folder)))
+    try:
+        job |= {"address": pipe.recv()}
+        rounds = options.rounds
+        stays = Site(options, folder, worker=0, rounds=rounds * (6 if rejoins else 1), **job)
+        others = [Site(options, folder, worker=1, rounds=rounds, **job).rows()]
+        if rejoins:
+            others.append(Site(options, folder, worker=1, rounds=1, **job).rows())
+        return [stays.rows(), *others]
+    finally:
+        coordinator.kill()
+
+
+def measure(options: argparse.Namespace, folder: Path) -> Row:
+    num_bytes = 4 * sum(parameter.numel() for parameter in llama(options.millions).parameters())
+    alone = Site(options, folder, worker=0, address=None, rounds=2).rows()
+
+    def added(ranks: list[list[Row]]) -> float:
+        excess = [
+            max(row.get(phase, 0) for row in rows) - max(row.get(phase, 0) for row in base)
+            for rows, base in zip(ranks, alone, strict=True)
+            for phase in ("within", "between")
+        ]
+        return round(max(excess) / num_bytes, 2)
+
+    stays, leaves, *joins = together(options, folder, rejoins=not options.once)
+    steps = leaves[0][1:]
+    result = {
+        "millions": round(num_bytes / 4e6),
+        "ranks": options.ranks,
+        "losses": [round(steps[0]["loss"], 2), round(steps[-1]["loss"], 2)],
+        "rounds_in_p": added(leaves),
+    }
+    if not options.once:
+        saving = together(options, folder, rejoins=False, saves_to=folder)
+        result |= {"donor_in_p": added(stays), "joiner_in_p": added(joins[0])}
+        result |= {"checkpoints_in_p": max(map(added, saving))}
+    return result
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--millions", type=float, default=100.0)
+    parser.add_argument("--ranks", type=int, default=4, help="of each of the two sites")
+    parser.add_argument("--method", default="diloco")
+    parser.add_argument("--codec", default="none")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--once", action="store_true")
+    options = parser.parse_args(namespace=argparse.Namespace(workers=2))
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as folder:
+        print(json.dumps(measure(options, Path(folder))))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+r"""A Hugging Face Llama, sharded by FSDP2 at each site, with any of the four systems.
+
+This starts two sites of two processes each, on the CPU, or on GPUs if you add `--gpus 2`:
+
+    gossamer launch --method gasloc:inner_steps=10 --workers 2 --rounds 4 --out runs/fsdp -- \
+        torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py gasloc
+
+For `gasloc`, in both places, you can put `factored_gossip`, `decoupled_diloco` or `local_mixvr`.
+It takes about two minutes, and each site saves the model in runs/fsdp/worker-NNN/model.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import small_llama
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import gossamer as gm
+
+METHODS = {
+    "factored_gossip": gm.FactoredGossip(inner_steps=10),
+    "gasloc": gm.GASLoC(inner_steps=10),
+    "decoupled_diloco": gm.DecoupledDiLoCo(inner_steps=10),
+    "local_mixvr": gm.LocalMixVR(inner_steps=10),
+}
+BATCH = 2  # blocks of each process
+
+
+def main(method: gm.Method) -> None:
+    device = torch.device("cpu")
+    if torch.cuda.is_available():
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        torch.cuda.set_device(device)
+    dist.init_process_group()
+    text = small_llama.shipped_text()
+    tokenizer = small_llama.make_tokenizer(text)
+    data, _ = small_llama.make_data(text, tokenizer)
+    blocks = torch.stack([example["input_ids"] for example in data])
+
+    model = small_llama.make_model(tokenizer).to(device)
+    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    for layer in model.model.layers:
+        fully_shard(layer, mesh=mesh)
+    fully_shard(model, mesh=mesh)
+    if method.makes_own_steps:  # local_mixvr takes only the learning rate
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    else:
+        optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
+
+    with gm.join(method=method, model=model, optimizer=optimizer, site=dist.group.WORLD) as run:
+        while not run.over:
+            step = run.steps_completed
+            seed = hash((run.worker, dist.get_rank(), step))
+            chosen = torch.randint(len(blocks), (BATCH,), generator=torch.manual_seed(seed))
+            tokens = blocks[chosen].to(device)
+
+            def closure(tokens: torch.Tensor = tokens) -> torch.Tensor:
+                optimizer.zero_grad()
+                loss = model(input_ids=tokens, labels=tokens).loss
+                loss.backward()
+                return loss
+
+            loss = closure if method.makes_own_steps else optimizer.step(closure)
+            run.step(loss, num_samples=tokens.numel())
+    if dist.get_rank() == 0:
+        print(f"training loss in the last round: {run.summary['train_loss']:.3f}")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or sys.argv[1] not in METHODS:
+        sys.exit(f"give one of these methods: {', '.join(METHODS)}")
+    main(METHODS[sys.argv[1]])
