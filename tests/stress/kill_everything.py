@@ -42,6 +42,7 @@ def job_of(options: argparse.Namespace) -> dict[str, Any]:
         "hyperparameters": hyperparameters,
         "workers": options.workers,
         "rounds": 1_000_000,
+        "hidden": options.hidden,
         "step_time_s": options.step_time,
         "deadline_s": options.deadline,
         "keepalive_s": options.keepalive,
@@ -85,6 +86,7 @@ def explain(options: argparse.Namespace, life: int, death: Death, folder: Path) 
     print(
         f"failed in or after life {life}: {death}\nfiles: {sorted(map(str, folder.rglob('*')))}\n"
         f"again: python tests/stress/kill_everything.py --method {options.method} "
+        f"--hidden {options.hidden} "
         f"--workers {options.workers} --seed {options.seed} --first {first} --kills {life + 1}",
         file=sys.stderr,
     )
@@ -98,6 +100,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--workers", type=int, default=3)
     parser.add_argument("--inner-steps", type=int, default=4)
+    parser.add_argument(
+        "--hidden", type=int, default=16, help="from 100 on, checkpoints are written in training"
+    )
     parser.add_argument("--step-time", type=float, default=0.01)
     parser.add_argument("--deadline", type=float, default=20.0)
     parser.add_argument("--keepalive", type=float, default=3.5)
