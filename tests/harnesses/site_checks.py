@@ -5,11 +5,18 @@ Each gets the address of a coordinator of its own, for one worker with `METHOD`.
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+import threading
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -26,7 +33,9 @@ from gossamer.cluster.join.parameters import UserParameters
 from gossamer.cluster.join.process_group import GroupSite
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from harnesses.joining import PATIENCE_S
 
 METHOD = gm.LocalSGD(inner_steps=2)
 
@@ -140,6 +149,43 @@ def data_parallel_processes_train_to_the_end(address: str) -> None:
     assert (run.summary["samples"], run.summary["train_loss"]) == (18 * 8, 0.5)
 
 
+def a_site_that_leaves_while_it_saves_resumes_there(address: str) -> None:
+    """Its final model is that of training without a break, which takes AdamW's moments."""
+    folders = [tempfile.mkdtemp() if dist.get_rank() == 0 else ""]
+    dist.broadcast_object_list(folders)
+    left = threading.Event()
+
+    def late(path: Path, tensors: Mapping[str, torch.Tensor]) -> int:
+        assert path.parent.name.startswith(".round-000001") or left.wait(PATIENCE_S)
+        return write_tensors(path, tensors)
+
+    def build() -> tuple[nn.Module, torch.optim.Optimizer]:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(3, 1001), nn.Linear(1001, 1))
+        fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+        return model, torch.optim.AdamW(model.parameters(), lr=0.01)
+
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
+        patch.setattr("gossamer.cluster.process.base.LONG_VECTOR", 0)
+        patch.setattr("gossamer.cluster.storage.checkpoint.write_tensors", late)
+        for first, last in ((0, 2), (2, 9)):
+            model, optimizer = build()
+            with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
+                assert run.rounds_completed == first
+                while run.rounds_completed < last:
+                    step(model, optimizer, seed=run.steps_completed)
+                    run.step()
+                left.set()
+    model, optimizer = build()
+    for seed in range(18):
+        step(model, optimizer, seed=seed)
+    expected = {name: value.full_tensor() for name, value in model.state_dict().items()}
+    if dist.get_rank() == 0:
+        saved = load_file(Path(folders[0], "worker-000/model/model.safetensors"))
+        shutil.rmtree(folders[0])
+        torch.testing.assert_close(saved, expected, rtol=0, atol=1e-6)
+
+
 def an_error_of_one_is_raised_on_all(address: str) -> None:
     model = sharded()
     optimizer = torch.optim.SGD(model.parameters(), lr=float("inf"))
@@ -191,6 +237,7 @@ CHECKS = (
     values_reach_a_model_after_an_evaluation,
     values_reach_layers_that_are_cut_in_any_direction,
     data_parallel_processes_train_to_the_end,
+    a_site_that_leaves_while_it_saves_resumes_there,
     an_error_of_one_is_raised_on_all,
     processes_that_train_apart_are_told,
     who_waits_hears_that_the_first_has_left,
