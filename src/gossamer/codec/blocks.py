@@ -14,7 +14,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property, partial
 
 import torch
 from torch import Tensor
@@ -29,10 +29,39 @@ from gossamer.codec.base import (
     largest_of,
 )
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.host_memory import returned_memory
 from gossamer.utils.tensors import as_one_call
 
 _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 _PIECE = 1 << 17  # values: large enough to hide the cost of a call, small enough for the L2 cache
+
+
+class _Scratch:
+    """Memory for the work on pieces of one shape [blocks, block]; reused, it stays in the cache."""
+
+    def __init__(self, device: torch.device, shape: tuple[int, ...]) -> None:
+        self._device = device
+        self._shape = shape
+
+    @cached_property
+    def floats(self) -> Tensor:
+        """One fp32 for each value."""
+        return torch.empty(self._shape, dtype=torch.float32, device=self._device)
+
+    @cached_property
+    def bytes(self) -> Tensor:
+        """One int8 for each value, flat."""
+        return torch.empty(math.prod(self._shape), dtype=torch.int8, device=self._device)
+
+    @cached_property
+    def pairs(self) -> Tensor:
+        """The memory of `bytes` as int16: the first of two values is the low byte."""
+        return self.bytes.view(torch.int16)
+
+    @cached_property
+    def other_pairs(self) -> Tensor:
+        """More memory like `pairs`."""
+        return torch.empty_like(self.pairs)
 
 
 @dataclass(frozen=True)
@@ -81,26 +110,32 @@ class BlockCodec:
         values = values.detach()
         check_flat(values, self)
         numel = values.numel()
-        payload = values.new_empty(self.num_bytes(numel), dtype=torch.uint8)
+        size = self.num_bytes(numel)
+        payload = (
+            returned_memory(size) if values.is_cpu else values.new_empty(size, dtype=torch.uint8)
+        )
         if values.is_meta or numel == 0:
             return payload
         stored, packed = self._sections(payload, numel)
         largest = values.new_empty((-(-numel // self.block), 1), dtype=torch.float32)
-        work = None
+        scratch = cache(partial(_Scratch, values.device))
         for piece, of_piece, _ in self._pieces(values, largest, packed):
             rows = self._rows(piece)
-            work = _like(rows, work)
-            torch.amax(torch.abs(rows, out=work), dim=1, keepdim=True, out=of_piece)
+            magnitudes = torch.abs(rows, out=scratch(rows.shape).floats)
+            torch.amax(magnitudes, dim=1, keepdim=True, out=of_piece)
         if not float(largest.max()) < LARGEST:  # NaN where one is
             check_encodable(values, self, LARGEST)
         scales = self.scales_of(largest)
         stored.view(self.scale_dtype).copy_(scales.view(-1))
         for piece, divisors, codes in self._pieces(values, self.divisors_of(scales), packed):
             rows = self._rows(piece)
-            work = _like(rows, work)
-            of_rows = _packed(self.codes_of(rows, divisors, work).view(-1), self.bits)
-            codes.copy_(of_rows[: codes.numel()])
+            self._write_codes(rows, divisors, scratch(rows.shape), codes)
         return payload
+
+    def _write_codes(self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor) -> None:
+        """Write the packed codes of `rows` to `out`, without those of a last row's padding."""
+        codes = self.codes_of(rows, divisors, scratch.floats)
+        out.copy_(_packed(codes.view(-1), self.bits)[: out.numel()])
 
     @as_one_call
     def decode(self, payload: Tensor, out: Tensor) -> None:
@@ -112,16 +147,17 @@ class BlockCodec:
         stored, packed = self._sections(payload, numel)
         all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
         is_direct = out.dtype is torch.float32 and out.is_contiguous()
+        scratch = cache(partial(_Scratch, out.device))
         for piece, scales, codes in self._pieces(out, all_scales, packed):
             size = piece.numel()
             decoded = piece if is_direct else piece.new_empty(size, dtype=torch.float32)
-            decoded.copy_(self._levels_of(codes)[:size])
+            levels = self._levels_of(codes, scratch((scales.numel(), self.block)))
             num_whole, rest = divmod(size, self.block)
             if rest:
-                decoded[-rest:].mul_(scales[-1])
+                decoded.copy_(levels[:size])[-rest:].mul_(scales[-1])
                 decoded[:-rest].view(num_whole, self.block).mul_(scales[:-1])
             else:
-                decoded.view(num_whole, self.block).mul_(scales)
+                decoded.copy_(levels).view(num_whole, self.block).mul_(scales)
             if not is_direct:
                 piece.copy_(decoded)
 
@@ -151,13 +187,18 @@ class BlockCodec:
             yield values, scales, codes
             return
         step = max(1, _PIECE // self.block)
-        size = step * self.block
-        parts = values.split(size), scales.split(step), codes.split(size * self.bits // 8)
+        num_whole = values.numel() // self.block  # a shorter block is padded, in a piece of its own
+        cuts = sorted({*range(step, num_whole, step), num_whole} - {0, scales.numel()})
+        parts = (
+            values.tensor_split([cut * self.block for cut in cuts]),
+            scales.tensor_split(cuts),
+            codes.tensor_split([cut * self.block * self.bits // 8 for cut in cuts]),
+        )
         for piece in zip(*parts, strict=True):
             yield piece
             beat()
 
-    def _levels_of(self, packed: Tensor) -> Tensor:
+    def _levels_of(self, packed: Tensor, scratch: _Scratch) -> Tensor:
         """Return the level of each code in these bytes; flat, of any type that holds them."""
         table = self._levels_by_byte.to(packed.device)
         return table.index_select(0, packed.int()).view(torch.float32).view(-1)
@@ -223,15 +264,27 @@ class IntegerCodec(BlockCodec):
         codes = units.add_(self._top).mul_(0.5).add_(0.5).ceil_().sub_(1.0)
         return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8
 
-    def _levels_of(self, packed: Tensor) -> Tensor:
-        if not self._has_zero:
-            return super()._levels_of(packed)
+    def _write_codes(self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor) -> None:
+        if not self._has_zero or rows.numel() * self.bits != out.numel() * 8:
+            super()._write_codes(rows, divisors, scratch, out)
+            return
+        levels = torch.div(rows, divisors, out=scratch.floats).round_().view(-1)
+        if self.bits == 8:
+            out.view(torch.int8).copy_(levels)
+            return
+        scratch.bytes.copy_(levels)
+        pairs = scratch.pairs.bitwise_and_(0x0F0F)
+        out.copy_(torch.bitwise_right_shift(pairs, 4, out=scratch.other_pairs).bitwise_or_(pairs))
+
+    def _levels_of(self, packed: Tensor, scratch: _Scratch) -> Tensor:
         if self.bits == 8:
             return packed.view(torch.int8)
-        # A byte 0xHL becomes the int16 0xH0L0, and a shift of both its bytes extends their signs.
-        pairs = packed.to(torch.int16)
-        pairs.add_(pairs & 0xF0, alpha=15).mul_(16)
-        return pairs.view(torch.int8).bitwise_right_shift_(4)
+        if self.bits != 4 or packed.numel() != scratch.pairs.numel():
+            return super()._levels_of(packed, scratch)
+        # A byte 0xHL becomes the pair 0xH0L0, and a shift of both its bytes extends their signs.
+        pairs = scratch.pairs.copy_(packed)
+        pairs.add_(torch.bitwise_and(pairs, 0xF0, out=scratch.other_pairs), alpha=15).mul_(16)
+        return scratch.bytes.bitwise_right_shift_(4)
 
     def levels(self) -> Tensor:
         codes = torch.arange(1 << self.bits, device="cpu")
@@ -276,13 +329,6 @@ class E3M0Codec(BlockCodec):
 
     def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
         return torch.maximum(rows.abs() / 3, scales * 2.0**-7)
-
-
-def _like(rows: Tensor, before: Tensor | None) -> Tensor:
-    """Return scratch memory like `rows`: that of the piece before, which is in the cache."""
-    if before is not None and before.shape == rows.shape:
-        return before
-    return rows.new_empty(rows.shape)
 
 
 def _packed(codes: Tensor, bits: int) -> Tensor:

@@ -19,6 +19,7 @@ _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # <malloc.h>
 
 _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page costs time as well
 _SPARE_BYTES = 16 << 20
+HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
 
 
@@ -53,8 +54,13 @@ def returned_memory(num_bytes: int) -> Tensor:
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
-    block = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if hasattr(mmap, "MADV_HUGEPAGE"):  # touching small pages takes as long as three copies
+    # Touching small pages takes as long as three copies. Huge ones begin at multiples of their
+    # size, and what is mapped around them takes no memory.
+    mapped = num_bytes + 2 * HUGE_PAGE_BYTES
+    block = mmap.mmap(-1, mapped, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    start = -ctypes.addressof(ctypes.c_char.from_buffer(block)) % HUGE_PAGE_BYTES
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        length = round(num_bytes / HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
         with suppress(OSError):  # a kernel that has none
-            block.madvise(mmap.MADV_HUGEPAGE)
-    return torch.frombuffer(block, dtype=torch.uint8)
+            block.madvise(mmap.MADV_HUGEPAGE, start, length)
+    return torch.frombuffer(block, dtype=torch.uint8, offset=start, count=num_bytes)
