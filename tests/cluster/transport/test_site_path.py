@@ -264,10 +264,12 @@ def _work(group: ShardGroup, seconds: float) -> None:
 async def test_long_work_of_the_ranks_is_no_stalled_transfer() -> None:
     limits = Limits(keepalive=0.5, chunked_max=10_000)
     async with workers(1, 2, limits=limits, rate=400_000) as (single, site):
-        received = asyncio.create_task(passed(single, site, VALUES))
+        values = VALUES.repeat(3)  # for about a second
+        site.vector().view(-1, 2)  # PyTorch's first view without storage takes longer than that
+        received = asyncio.create_task(passed(single, site, values))
         await until(lambda: site.transport.inbox.knows_of(0, TAG))
-        await asyncio.to_thread(site.groups[0].call, _work, 5 * limits.keepalive)
-        assert same_bits(gathered(await received), VALUES)
+        await asyncio.to_thread(site.groups[0].call, _work, 6 * limits.keepalive)
+        assert same_bits(gathered(await received), values)
 
 
 async def test_a_rank_that_has_left_ends_the_worker() -> None:
