@@ -220,3 +220,17 @@ def test_tensors_without_storage_have_shapes() -> None:
     vectors = [torch.empty(9, device="meta")] * 3
     merged = merge_fragment(vectors, [1.0] * 3, [slice(0, 9)], [False])
     assert merged.is_meta and merged.shape == (9,)
+
+
+@pytest.mark.parametrize(("rows", "width"), [(1, 300_001), (2, 140_000), (301, 1000)])
+def test_long_tensors_are_merged_block_by_block_to_the_formula(rows: int, width: int) -> None:
+    vectors = np.random.default_rng(rows).normal(size=(3, rows, width)).astype(np.float32)
+    weights = np.array([1.0, 2.0, 5.0])
+    norms = np.linalg.norm(vectors.astype(np.float64), axis=2, keepdims=True)
+    direction = np.average(vectors / norms, axis=0, weights=weights)
+    radius = np.average(norms, axis=0, weights=weights)
+    radial = radius * direction / np.linalg.norm(direction, axis=1, keepdims=True)
+    flat = [torch.from_numpy(vector).view(-1) for vector in vectors]
+    for is_direct, wanted in ((False, radial), (True, np.average(vectors, 0, weights))):
+        merged = merge_fragment(flat, weights.tolist(), [slice(None)], [is_direct], [rows])
+        np.testing.assert_allclose(merged.numpy(), wanted.reshape(-1), atol=1e-5)

@@ -67,6 +67,7 @@ class Taped:
             self._tapes[place] = Tape(self.path(place), process, self._fail)
         ctx.recorder = self._tapes[place]
         ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
+        ways["takes_means_early"] = ctx.takes_means_early
         with self._tapes[place].part({**ways, **about}):
             yield
 

@@ -106,6 +106,21 @@ def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     assert torch.equal(stacked(outcomes), parameters)
 
 
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_replay_takes_the_means_of_segments_when_the_run_did(
+    is_early: bool, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tapes of earlier releases do not say when, and took them late."""
+    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
+    job = job_of("diloco")
+    with monkeypatch.context() as patch:
+        patch.setattr("gossamer.runtime.context.WorkerContext.takes_means_early", is_early)
+        parameters = simulated(job)
+    for path in run.glob(f"*/{tape.TAPE}"):
+        path.write_text(path.read_text().replace('"takes_means_early":false,', ""))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 @pytest.mark.parametrize("name", ["async_diloco", "decoupled_diloco"])
 def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: Path) -> None:
     """Their tapes say that arithmetic was done beside the loop, and have no event of it."""

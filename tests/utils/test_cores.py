@@ -1,0 +1,44 @@
+"""Threads for a round's arithmetic under torchrun."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from gossamer.utils.cores import share_of_cores, use_share_of_cores
+
+
+@pytest.fixture
+def torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Be one of four processes on 24 logical cores."""
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(24), raising=False)
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+
+
+@pytest.mark.usefixtures("torchrun")
+def test_only_the_thread_that_asks_gets_more() -> None:
+    with ThreadPoolExecutor(1) as asking, ThreadPoolExecutor(1) as later:
+        asking.submit(use_share_of_cores).result()
+        assert later.submit(torch.get_num_threads).result() == 1
+        assert asking.submit(torch.get_num_threads).result() == 3
+    assert torch.get_num_threads() == 1
+
+
+@pytest.mark.usefixtures("torchrun")
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("OMP_NUM_THREADS", "2"), ("LOCAL_WORLD_SIZE", "1"), ("TORCHELASTIC_RUN_ID", None)],
+)
+def test_a_limit_that_is_not_torchruns_is_kept(
+    name: str, value: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if value is None:
+        monkeypatch.delenv(name)
+    else:
+        monkeypatch.setenv(name, value)
+    assert share_of_cores() == 1
