@@ -254,6 +254,11 @@ class Method(Settings):
         return False
 
     @property
+    def applies_gradients(self) -> bool:
+        """Return whether the method mixes between a gradient and the inner optimizer's step."""
+        return False
+
+    @property
     def moments_are_shared(self) -> bool:
         """Return whether all workers hold equal inner moments; a joiner then needs a donor's."""
         return False

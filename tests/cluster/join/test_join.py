@@ -32,6 +32,7 @@ from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
 from gossamer.membership.protocol import Report
 from gossamer.membership.state_machine import Membership
+from gossamer.methods import build_method
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -712,6 +713,9 @@ def test_gradient_methods_are_refused_at_once() -> None:
     model = TinyMLP(num_hidden=8).build()
     with pytest.raises(ConfigError, match=r"^data_parallel averages the gradients of each step"):
         gm.join("127.0.0.1:1", method=gm.DataParallel(), model=model)
+    for name in ("dsgd", "ad_psgd", "a2cid2"):
+        with pytest.raises(ConfigError, match=f"^{name} mixes between a gradient and"):
+            gm.join(method=build_method(name, {}), model=model)
 
 
 @pytest.mark.parametrize("rate", [0, -1.0, float("inf"), float("nan"), "fast", "100Mbit", True])

@@ -231,6 +231,11 @@ def _check_method(method: Method) -> None:
             f"{method.name} averages the gradients of each step, which stay in your training loop; "
             f"use local_sgd with inner_steps = 1, which averages the parameters after each step"
         )
+    if method.applies_gradients:
+        raise ConfigError(
+            f"{method.name} mixes between a gradient and the optimizer's step, which are both in "
+            f'your training loop; use a recipe, or dsgd with order = "adapt_then_combine"'
+        )
 
 
 def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Moments) -> None:

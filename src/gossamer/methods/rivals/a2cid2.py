@@ -125,6 +125,10 @@ class A2CiD2(Method):
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         check_topology_of_meetings(self.topology, num_workers)
 
+    @property
+    def applies_gradients(self) -> bool:
+        return True
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 3.5
 

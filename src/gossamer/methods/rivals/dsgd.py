@@ -81,6 +81,10 @@ class DSGD(Method):
         if num_workers > 1:
             self.topology.validate_for(num_workers)
 
+    @property
+    def applies_gradients(self) -> bool:
+        return self.order == "combine_then_adapt"
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 2 + self.topology.mean_degree(num_workers)
 
