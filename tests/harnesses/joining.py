@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -88,6 +89,41 @@ def coordinator_and_syncers(
             raise
         for future in running:
             future.result(PATIENCE_S)
+
+
+@contextmanager
+def with_syncers(
+    folder: Path, method: Method, workers: int, rounds: int
+) -> Iterator[tuple[str, Any]]:
+    """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
+    job = UserSyncerJob(
+        method, Training(workers=workers, rounds=rounds), SharedSettings(deadline_s=20.0)
+    )
+    count = method.num_syncers
+    more = {"syncers": count, "newcomers": method.takes_newcomers, "linger_s": 0.5}
+    with (
+        ThreadPoolExecutor(count) as threads,
+        coordinator(folder, method, workers=workers, rounds=rounds, **more) as address,
+    ):
+        link = ProcessLink(address)
+        syncers = [UserSyncerProcess(job, link, folder=folder, index=i) for i in range(count)]
+        is_over = threading.Event()
+        running = [threads.submit(asyncio.run, _until(is_over, syncer)) for syncer in syncers]
+        try:
+            yield address, syncers
+            for future in running:
+                future.result(PATIENCE_S)
+        finally:
+            is_over.set()
+
+
+async def _until(is_over: threading.Event, syncer: UserSyncerProcess) -> None:
+    """Run a syncer, which would wait for ever after a test has failed."""
+    running = asyncio.create_task(syncer.run())
+    while not running.done() and not is_over.is_set():
+        await asyncio.wait([running], timeout=0.1)
+    if not running.cancel():
+        running.result()
 
 
 Seen = dict[int, torch.Tensor]

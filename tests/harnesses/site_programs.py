@@ -12,8 +12,10 @@ import logging
 import os
 import runpy
 import signal
+import socket
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -119,7 +121,10 @@ def train(
 
 
 def be_rank(options: dict[str, Any], site: dict[str, Any], rank: int, attempt: int) -> None:
-    """Run a script, or do all runs, one after the other, and say how each has ended."""
+    """Run a module or script, or do all runs in turn, and say how each has ended."""
+    if "module" in site:
+        import_module(site["module"]).main(site, attempt)
+        return
     if "script" in site:
         runpy.run_path(site["script"], run_name="__main__")
         return
@@ -151,13 +156,18 @@ def be_rank(options: dict[str, Any], site: dict[str, Any], rank: int, attempt: i
 def start(options: dict[str, Any], site: dict[str, Any], attempt: int) -> dict[int, dict[str, Any]]:
     """Fork the ranks of a site, as torchrun starts them; returns it by process."""
     pids = {}
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    STORES.append(store)
+    # The store's thread is in rank 0: here it might hold a lock of the C library during a fork.
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
     for rank in range(site["size"]):
         pid = os.fork()
         if pid == 0:
+            if rank == 0:
+                serving = {"is_master": True, "master_listen_fd": listener.detach()}
+                STORES.append(dist.TCPStore("127.0.0.1", port, wait_for_workers=False, **serving))
+            listener.close()
             ranks = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": site["size"]}
-            place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": store.port, **ranks}
+            place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, **ranks}
             os.environ.update({name: str(value) for name, value in place.items()})
             os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
             try:
@@ -168,6 +178,7 @@ def start(options: dict[str, Any], site: dict[str, Any], attempt: int) -> dict[i
             os._exit(0)
         pids[pid] = site
         tell(pid=pid, worker=site["worker"], rank=rank, attempt=attempt)
+    listener.close()
     return pids
 
 

@@ -16,12 +16,13 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
 from gossamer.methods import build_method
-from harnesses import site_checks, site_programs, warm_python
-from harnesses.joining import PATIENCE_S, coordinator
+from harnesses import learner_site, site_checks, site_programs, warm_python
+from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 
 Line = dict[str, Any]
 
@@ -153,10 +154,50 @@ def test_the_how_to_leads_from_a_script_to_two_sites(tmp_path: Path) -> None:
             assert len([line for line in lines if "pid" in line]) == 4
 
 
-async def stop(address: str) -> None:
-    """End the run as `gossamer stop` does."""
+async def stop(address: str, worker: int | None = None) -> None:
+    """End the run as `gossamer stop` does, or drain one worker."""
     client = Client(address)
     try:
-        await client.drain(None)
+        await client.drain(worker)
     finally:
         await client.close()
+
+
+@pytest.mark.processes
+def test_decoupled_learners_join_late_are_killed_return_and_leave_in_order(tmp_path: Path) -> None:
+    pids: dict[tuple[object, int], int] = {}
+    rounds = learner_site.ROUNDS
+    with with_syncers(tmp_path, learner_site.METHOD, 2, rounds) as (address, _):
+        common = {
+            "module": learner_site.__name__,
+            "size": 2,
+            "address": address,
+            "folder": str(tmp_path),
+        }
+        strategies = {0: "fully_shard", 1: "ddp", "newcomer": "fully_shard"}
+        sites = [{**common, "worker": w, "strategy": s} for w, s in strategies.items()]
+        with running_sites(sites=sites, restarts=1) as lines:
+
+            def until(is_due: Callable[[Line], bool]) -> Line:
+                for line in lines:
+                    if "pid" in line:
+                        pids[line["worker"], line["rank"]] = line["pid"]
+                    elif is_due(line):
+                        return line
+                pytest.fail("all have ended")
+
+            until(lambda line: line["completed"] >= 2)
+            (tmp_path / "come").touch()
+            assert until(lambda line: line["worker"] == "newcomer")["completed"] > 0
+            os.kill(pids[1, 1], signal.SIGKILL)
+            assert until(lambda line: line["attempt"] == 1)["completed"] > 0
+            asyncio.run(stop(address, 0))
+            left = until(lambda line: "rounds" in line)
+            (tmp_path / "go").touch()
+            ends = [line for line in lines if "rounds" in line and line["worker"] != 0]
+    assert left["worker"] == 0 and left["rounds"] < rounds
+    assert sorted(line["index"] for line in ends) == [1, 1, 4, 4]  # after the two syncers' ids
+    assert all((line["rounds"], line["sums"]) == (rounds, ends[0]["sums"]) for line in ends)
+    for syncer in range(2):
+        saved = load_file(max(tmp_path.glob(f"syncer-00{syncer}/merge-*/syncer.safetensors")))
+        assert (saved["merged_in"][syncer, [0, 1, 4]] > 0).all()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -20,39 +18,15 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process import user_learners
 from gossamer.cluster.process.syncer_model import check_room
 from gossamer.cluster.process.user_learners import decode_layout, encode_layout
-from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.errors import ConfigError, PayloadCorrupt
-from gossamer.membership.spec import SharedSettings
 from gossamer.methods import Method
 from gossamer.training.layout import ParameterLayout, Slot
-from gossamer.training.settings import Training
-from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.joining import PATIENCE_S, with_syncers
 
 Hook = Callable[[Any], object]
-
-
-@contextmanager
-def cluster(folder: Path, method: Method, workers: int, rounds: int) -> Iterator[tuple[str, Any]]:
-    """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
-    job = UserSyncerJob(
-        method, Training(workers=workers, rounds=rounds), SharedSettings(deadline_s=20.0)
-    )
-    count = method.num_syncers
-    more = {"syncers": count, "newcomers": method.takes_newcomers, "linger_s": 0.5}
-    with (
-        ThreadPoolExecutor(count) as threads,
-        coordinator(folder, method, workers=workers, rounds=rounds, **more) as address,
-    ):
-        link = ProcessLink(address)
-        syncers = [UserSyncerProcess(job, link, folder=folder, index=i) for i in range(count)]
-        running = [threads.submit(asyncio.run, syncer.run()) for syncer in syncers]
-        yield address, syncers
-        for future in running:
-            future.result(PATIENCE_S)
 
 
 def learner(
@@ -92,7 +66,10 @@ def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
         outer_learning_rate=1.0,
         outer_momentum=0.0,
     )
-    with cluster(tmp_path, method, 2, 3) as (address, processes), ThreadPoolExecutor(2) as threads:
+    with (
+        with_syncers(tmp_path, method, 2, 3) as (address, processes),
+        ThreadPoolExecutor(2) as threads,
+    ):
         ends = [threads.submit(learner, address, method, w, 1 + w) for w in range(2)]
         (first, _), (second, _) = (end.result(PATIENCE_S) for end in ends)
     assert torch.equal(first, second)
@@ -113,7 +90,7 @@ def test_a_syncer_gets_and_saves_only_its_own_fragments(
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
     start = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
     with (
-        cluster(tmp_path, method, 1, 2) as (address, _),
+        with_syncers(tmp_path, method, 1, 2) as (address, _),
         gm.join(address, method=method, model=model) as run,
     ):
         while run.step(0.0, num_samples=1):  # without training, merges return the first values
@@ -144,7 +121,7 @@ def test_learners_hear_from_the_coordinator_that_the_others_are_done(
     """So that on a broken link they begin the average, whose failure the coordinator resolves."""
     monkeypatch.setattr(user_learners.DoneLearners, "announce", lambda *_: None)
     method = gm.AsyncDiLoCo(inner_steps=2)
-    with cluster(tmp_path, method, 2, 1) as (address, _), ThreadPoolExecutor(2) as threads:
+    with with_syncers(tmp_path, method, 2, 1) as (address, _), ThreadPoolExecutor(2) as threads:
         ends = [threads.submit(learner, address, method, w, 1 + w) for w in range(2)]
         (first, _), (second, _) = (end.result(PATIENCE_S) for end in ends)
     assert torch.equal(first, second)
@@ -159,7 +136,7 @@ def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_p
     def wait_for_the_fast(run: Any) -> None:
         wait_until(lambda: runs and runs[0]._process.progress.rounds_completed == 3)
 
-    with cluster(tmp_path, method, 2, 3) as (address, _), ThreadPoolExecutor(2) as threads:
+    with with_syncers(tmp_path, method, 2, 3) as (address, _), ThreadPoolExecutor(2) as threads:
         fast = threads.submit(learner, address, method, 0, 1, runs.append)
         slow = threads.submit(learner, address, method, 1, 2, wait_for_the_fast)
         for end in (fast, slow):  # the fast one has 6 steps of 1, the slow one also 6 of 2
@@ -174,7 +151,7 @@ def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     has_joined = threading.Event()
     rounds = 20
     with (
-        cluster(tmp_path, method, 1, rounds) as (address, (syncer,)),
+        with_syncers(tmp_path, method, 1, rounds) as (address, (syncer,)),
         ThreadPoolExecutor(2) as pool,
     ):
 
