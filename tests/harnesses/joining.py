@@ -70,43 +70,35 @@ def coordinator_and_syncers(
     folder: Path, method: Method, *, workers: int, rounds: int
 ) -> Iterator[str]:
     """A coordinator and the method's syncers, if it has any, in threads; gives the address."""
-    training = Training(workers=workers, rounds=rounds)
-    job = UserSyncerJob(method, training, SharedSettings(deadline_s=20.0))
-    count = method.num_syncers
-    more: dict[str, Any] = {"syncers": count, "newcomers": method.takes_newcomers, "linger_s": 0.1}
-    with (
-        ThreadPoolExecutor(1 + count) as threads,
-        coordinator(folder, method, workers=workers, rounds=rounds, **more) as address,
-    ):
-        link = ProcessLink(address)
-        syncers = [UserSyncerProcess(job, link, folder=folder, index=i) for i in range(count)]
-        running = [threads.submit(asyncio.run, syncer.run()) for syncer in syncers]
-        try:
-            yield address
-        except BaseException:
-            for syncer in syncers:
-                syncer.stop()
-            raise
-        for future in running:
-            future.result(PATIENCE_S)
+    with with_syncers(folder, method, workers, rounds) as (address, _):
+        yield address
 
 
 @contextmanager
 def with_syncers(
-    folder: Path, method: Method, workers: int, rounds: int
+    folder: Path, method: Method, workers: int, rounds: int, certificates: Path | None = None
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
         method, Training(workers=workers, rounds=rounds), SharedSettings(deadline_s=20.0)
     )
     count = method.num_syncers
-    more = {"syncers": count, "newcomers": method.takes_newcomers, "linger_s": 0.5}
+
+    def credentials(name: str) -> Credentials | None:
+        return None if certificates is None else Credentials.load(certificates, name)
+
+    more: dict[str, Any] = {
+        "syncers": count,
+        "newcomers": method.takes_newcomers,
+        "linger_s": 0.5 if count else 0.1,
+        "credentials": credentials("coordinator"),
+    }
     with (
-        ThreadPoolExecutor(count) as threads,
+        ThreadPoolExecutor(1 + count) as threads,
         coordinator(folder, method, workers=workers, rounds=rounds, **more) as address,
     ):
-        link = ProcessLink(address)
-        syncers = [UserSyncerProcess(job, link, folder=folder, index=i) for i in range(count)]
+        links = [ProcessLink(address, credentials=credentials(f"syncer-{i}")) for i in range(count)]
+        syncers = [UserSyncerProcess(job, links[i], folder=folder, index=i) for i in range(count)]
         is_over = threading.Event()
         running = [threads.submit(asyncio.run, _until(is_over, syncer)) for syncer in syncers]
         try:

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.cluster.net.certs import issue
 from gossamer.cluster.process import user_learners
 from gossamer.cluster.process.syncer_model import check_room
 from gossamer.cluster.process.user_learners import decode_layout, encode_layout
@@ -30,13 +32,18 @@ Hook = Callable[[Any], object]
 
 
 def learner(
-    address: str, method: Method, worker: int | None, samples: int = 1, hook: Hook = id
+    address: str,
+    method: Method,
+    worker: int | None,
+    samples: int = 1,
+    hook: Hook = id,
+    **options: Any,
 ) -> tuple[Tensor, dict[str, Any]]:
     """Lower all weights by `samples` in each step; worker 0's are 100 at first, others' are not."""
     model = nn.Linear(2, 1)
     for parameter in model.parameters():
         nn.init.constant_(parameter, 100.0 if worker == 0 else -5.0)
-    with gm.join(address, method=method, model=model, worker=worker) as run:
+    with gm.join(address, method=method, model=model, worker=worker, **options) as run:
         while not run.over:
             hook(run)
             for parameter in model.parameters():
@@ -52,9 +59,17 @@ def wait_until(is_so: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-@pytest.mark.parametrize("syncers", [1, 2])
+@pytest.mark.parametrize(
+    ("syncers", "more", "has_tls"),
+    [
+        (1, {}, False),
+        (2, {"codec": "int8", "codec_down": "fp32"}, True),
+        (2, {"codec": "int8", "syncers_divide": "learners"}, False),
+    ],
+    ids=["one", "fragments-int8-tls", "learners-int8"],
+)
 def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
-    tmp_path: Path, syncers: int
+    tmp_path: Path, syncers: int, more: dict[str, Any], has_tls: bool
 ) -> None:
     method = gm.DecoupledDiLoCo(
         inner_steps=2,
@@ -65,18 +80,25 @@ def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
         merge="average",
         outer_learning_rate=1.0,
         outer_momentum=0.0,
+        **more,
     )
+    certificates = tmp_path / "certs" if has_tls else None
+    if certificates is not None:
+        issue(certificates, 2, num_syncers=syncers)
     with (
-        with_syncers(tmp_path, method, 2, 3) as (address, processes),
+        with_syncers(tmp_path, method, 2, 3, certificates) as (address, processes),
         ThreadPoolExecutor(2) as threads,
     ):
-        ends = [threads.submit(learner, address, method, w, 1 + w) for w in range(2)]
+        work = partial(learner, address, method, certificates=certificates)
+        ends = [threads.submit(work, w, 1 + w) for w in range(2)]
         (first, _), (second, _) = (end.result(PATIENCE_S) for end in ends)
     assert torch.equal(first, second)
     merged_step = (1 * 1 + 4 * 2) / (1 + 4)  # the weights are tokens^2 / steps
     # Of two fragments one is merged a step before the end, and that step is averaged plainly.
     expected = {100 - 6 * merged_step, 100 - 5 * merged_step - 1.5}
-    assert sorted({*first.tolist()}) == pytest.approx(sorted(expected)[:syncers])
+    assert sorted({*first.tolist()}) == pytest.approx(
+        sorted(expected)[:syncers], abs=0.05 if more else None
+    )
     records = [process.summary["records"]["merged_tokens"] for process in processes]
     merged = sum(record["count"] * record["mean"] for record in records)
     assert merged == pytest.approx((1 + 2) * (6 if syncers == 1 else 6 + 5))
