@@ -21,7 +21,7 @@ from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.ends import memory_of
-from gossamer.cluster.transport.fetcher import Fetch, Fetcher, Span
+from gossamer.cluster.transport.fetcher import ByteRange, Fetch, Fetcher
 from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -236,7 +236,7 @@ def fetched(
     where = replace(DataPort(f"127.0.0.1:{lender.port}", lender.port_id), **port)
     keepalive_s = PATIENCE_S if credentials else 0.2  # plain text waits in vain for a greeting
     with closing(Fetcher(credentials, keepalive_s, RateLimiter(None))) as fetcher:
-        fetcher.start(fetch, [Span(where, 0, 0, LARGE.nbytes)], peer)
+        fetcher.start(fetch, [ByteRange(where, 0, 0, LARGE.nbytes)], peer)
         assert over.wait(PATIENCE_S)
     if fetch.error is None:
         assert same_bits(target, LARGE)

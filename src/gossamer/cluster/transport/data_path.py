@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
 from gossamer.cluster.net.revocations import host_name
-from gossamer.cluster.transport.ends import Ends, memory_of, spans_of
+from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
 from gossamer.cluster.transport.fetcher import Fetch
 from gossamer.cluster.transport.pieces import DataPort, Manifest
 from gossamer.cluster.transport.route import Route
@@ -87,7 +87,7 @@ class DataPath:
     """
 
     def __init__(
-        self, worker: int, ends: Ends, advertise: str | None, warn: Callable[[str], object]
+        self, worker: int, ends: DataEnds, advertise: str | None, warn: Callable[[str], object]
     ) -> None:
         self.address = ""
         self.ends = ends
@@ -170,8 +170,8 @@ class DataPath:
         is_over = asyncio.Event()
         dtype = header.dtype if header.traffic.is_checked else None
         fetch = Fetch(manifest.token, memory_of(payload), dtype, _setter(is_over))
-        spans = spans_of(manifest, header.dtype.itemsize, Placement.of([payload.numel()], [0]), 0)
-        fetcher.start(fetch, spans, host_name(route.name, route.edition))
+        ranges = ranges_of(manifest, header.dtype.itemsize, Placement.of([payload.numel()], [0]), 0)
+        fetcher.start(fetch, ranges, host_name(route.name, route.edition))
         return Arrival(manifest, payload, fetch, is_over)
 
     def _check_addresses(self, manifest: Manifest) -> None:

@@ -32,7 +32,7 @@ from gossamer.cluster.net.revocations import newer_editions
 from gossamer.cluster.net.sockets import Dial, dial_tcp
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import DataPath
-from gossamer.cluster.transport.ends import Ends
+from gossamer.cluster.transport.ends import DataEnds
 from gossamer.cluster.transport.inbox import Inbox
 from gossamer.cluster.transport.letters import LetterInbox, LetterOutbox
 from gossamer.cluster.transport.limits import Limits
@@ -123,7 +123,7 @@ class GrpcTransport(Transport, Mail):
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
-        ends = Ends(credentials, self._limits, self._up, self._down, dial)
+        ends = DataEnds(credentials, self._limits, self._up, self._down, dial)
         if ranks is None:
             self._data_path = DataPath(worker, ends, advertise, warn)
         else:

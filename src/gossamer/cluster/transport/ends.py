@@ -11,7 +11,7 @@ from torch import Tensor
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sockets import Dial, dial_tcp
-from gossamer.cluster.transport.fetcher import Fetcher, Span
+from gossamer.cluster.transport.fetcher import ByteRange, Fetcher
 from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -21,7 +21,7 @@ from gossamer.utils.tensors import raw_bytes
 
 
 @dataclass(eq=False)
-class Ends:
+class DataEnds:
     """A process's lender and fetcher, each opened on first use. All methods are thread-safe.
 
     Args:
@@ -80,7 +80,7 @@ def memory_of(payload: Tensor) -> memoryview:
     return raw_bytes(payload).cpu().numpy().data
 
 
-def spans_of(manifest: Manifest, itemsize: int, target: Placement, rank: int) -> list[Span]:
+def ranges_of(manifest: Manifest, itemsize: int, target: Placement, rank: int) -> list[ByteRange]:
     """Return what `rank` has to fetch, to hold its part of a payload that is placed as `target`."""
     source = Placement.of(manifest.lengths, manifest.ranks)
     edges = np.union1d(source.edges, target.edges)
@@ -88,18 +88,18 @@ def spans_of(manifest: Manifest, itemsize: int, target: Placement, rank: int) ->
         each.ranks[np.searchsorted(each.edges, edges[:-1], side="right") - 1].tolist()
         for each in (source, target)
     )
-    spans: list[Span] = []
+    ranges: list[ByteRange] = []
     offsets = [0] * len(manifest.ports)
     filled = 0
     for length, sender, receiver in zip(np.diff(edges).tolist(), senders, receivers, strict=True):
-        span = Span(manifest.ports[sender], offsets[sender], filled, length * itemsize)
-        offsets[sender] += span.num_bytes
+        part = ByteRange(manifest.ports[sender], offsets[sender], filled, length * itemsize)
+        offsets[sender] += part.num_bytes
         if receiver != rank:
             continue
-        filled += span.num_bytes
-        last = spans[-1] if spans else None
-        if last and (last.port, last.source + last.num_bytes) == (span.port, span.source):
-            spans[-1] = last._replace(num_bytes=last.num_bytes + span.num_bytes)
+        filled += part.num_bytes
+        last = ranges[-1] if ranges else None
+        if last and (last.port, last.source + last.num_bytes) == (part.port, part.source):
+            ranges[-1] = last._replace(num_bytes=last.num_bytes + part.num_bytes)
         else:
-            spans.append(span)
-    return spans
+            ranges.append(part)
+    return ranges

@@ -42,7 +42,7 @@ _BACKOFF_S = 0.05
 _END_S = 2.0
 
 
-class Span(NamedTuple):
+class ByteRange(NamedTuple):
     """Consecutive bytes of a payload: where they are at a data port, and where they are to go."""
 
     port: DataPort
@@ -144,18 +144,18 @@ class Fetcher:
         self._pools: dict[tuple[DataPort, str], _Pool] = {}
         self._lock = threading.Lock()
 
-    def start(self, fetch: Fetch, spans: Sequence[Span], peer: str) -> None:
-        """Begin to fill the memory of `fetch`, which `spans` cover.
+    def start(self, fetch: Fetch, ranges: Sequence[ByteRange], peer: str) -> None:
+        """Begin to fill the memory of `fetch`, which `ranges` cover.
 
         Args:
             peer: the name that the certificate at the ports must have.
         """
         pieces: dict[DataPort, list[_Piece]] = {}
-        for span in spans:
-            memory = fetch.memory[span.target : span.target + span.num_bytes]
-            pieces.setdefault(span.port, []).extend(
-                _Piece(fetch, span.source + offset, memory[offset : offset + _PIECE_BYTES])
-                for offset in range(0, span.num_bytes, _PIECE_BYTES)
+        for part in ranges:
+            memory = fetch.memory[part.target : part.target + part.num_bytes]
+            pieces.setdefault(part.port, []).extend(
+                _Piece(fetch, part.source + offset, memory[offset : offset + _PIECE_BYTES])
+                for offset in range(0, part.num_bytes, _PIECE_BYTES)
             )
         with self._lock:
             self._pools = {key: pool for key, pool in self._pools.items() if pool.is_open}

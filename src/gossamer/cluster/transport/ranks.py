@@ -14,7 +14,7 @@ import torch
 
 from gossamer.cluster.net.addresses import is_loopback, is_wildcard, network_id, own_host_towards
 from gossamer.cluster.net.certs import Credentials
-from gossamer.cluster.transport.ends import Ends, memory_of, spans_of
+from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
 from gossamer.cluster.transport.fetcher import Fetch
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -34,7 +34,7 @@ class Rank:
         rate: of the whole site, in bytes per second each way; None: unlimited.
     """
 
-    ends: Ends
+    ends: DataEnds
     host: str
     public_host: str
     is_beside_first: bool
@@ -73,7 +73,7 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
         credentials = Credentials.load(first["folder"], first["certificate"])
     rate = first["rate"]
     up, down = (RateLimiter(None if rate is None else rate / group.size) for _ in range(2))
-    ends = Ends(credentials, Limits(**first["limits"]), up, down)
+    ends = DataEnds(credentials, Limits(**first["limits"]), up, down)
     group.kept[name] = Rank(ends, first["host"], first["public_host"], is_beside_first, rate)
 
 
@@ -106,7 +106,7 @@ def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) ->
         raise MemoryError(str(error)) from None
     checked = dtype if message["is_checked"] else None
     own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked)
-    fetcher.start(own, spans_of(manifest, dtype.itemsize, placement, group.rank), message["peer"])
+    fetcher.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), message["peer"])
     return Shard(placement, local)
 
 

@@ -23,7 +23,7 @@ from gossamer.cluster.net.addresses import network_id, split_address
 from gossamer.cluster.net.revocations import host_name
 from gossamer.cluster.transport import ranks
 from gossamer.cluster.transport.data_path import Arrival, DataPath, Loan, Waiting
-from gossamer.cluster.transport.ends import Ends
+from gossamer.cluster.transport.ends import DataEnds
 from gossamer.cluster.transport.pieces import DataPort, Manifest, pack_manifest
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.wire import ID_BYTES, Header, Reason, Refused
@@ -62,7 +62,7 @@ class SitePath(DataPath):
     def __init__(
         self,
         worker: int,
-        ends: Ends,
+        ends: DataEnds,
         advertise: str | None,
         warn: Callable[[str], object],
         *,
