@@ -18,7 +18,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process import trainer
+from gossamer.cluster.process import base, trainer
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, NonFiniteError
@@ -153,6 +153,7 @@ async def test_learners_that_answer_between_steps_are_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trainer, "LARGE_MODEL_BYTES", 0)
+    monkeypatch.setattr(base, "LONG_VECTOR", 0)  # arithmetic is on the tape, as for a large model
     method = gm.DecoupledDiLoCo(inner_steps=4, fragments=2, quorum=2)
     job = Job(method, TinyMLP(), Training(workers=2, rounds=3), step_time_s=0.02)
     about: dict[str, Any] = {"workers": 2, "rounds": 3, "syncers": 1, "deadline": 60.0}
