@@ -146,7 +146,7 @@ def row_norms(vector: Tensor, rows: int) -> Tensor:
         norms: Tensor = torch.linalg.vector_norm(parts, dim=1, keepdim=True, dtype=torch.float64)
         return norms
     # PyTorch would copy all of it to fp64. A row stays whole, as its sum depends on the order.
-    groups = parts.split(max(1, BLOCK_VALUES // parts.shape[1]))
+    groups = torch.split(parts, max(1, BLOCK_VALUES // parts.shape[1]))
     wide = new_like(groups[0], torch.float64)
     found = []
     for group in groups:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor
 
 from gossamer.training.layout import blocks_of
@@ -53,7 +54,7 @@ def nesterov_step_on_(
     """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
     if point.is_meta:
         return
-    parts = delta.split([piece.stop - piece.start for piece in slices]) if slices else ()
+    parts = torch.split(delta, [piece.stop - piece.start for piece in slices]) if slices else ()
     for piece, part in zip(slices, parts, strict=True):
         nesterov_step_(
             point[piece], velocity[piece], part, learning_rate=learning_rate, momentum=momentum
