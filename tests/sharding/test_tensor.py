@@ -16,7 +16,7 @@ from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError, EncodingError, RunFailed
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.outer.nesterov import nesterov_step_on_
-from gossamer.sharding import Placement, Shard, ShardedTensor, ShardGroup, gathered, on_ranks
+from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.sharding import tensor as operations
 from gossamer.utils.tensors import is_finite
 from harnesses.shard_groups import shard_groups, sharded
@@ -160,7 +160,7 @@ def test_an_error_on_the_last_rank_is_raised_on_the_first(group: ShardGroup, nam
 
 
 @on_ranks
-def _sum_or_fail(group: ShardGroup, shard: Shard, failing: int) -> float:
+def _sum_or_fail(group: ShardGroup, shard: LocalShard, failing: int) -> float:
     if group.rank == failing:
         raise FileNotFoundError("no such folder")
     return float(shard.local.sum())

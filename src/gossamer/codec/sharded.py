@@ -16,8 +16,8 @@ from gossamer.codec.floats import FloatCodec
 from gossamer.codec.registry import codec_of
 from gossamer.codec.sparse import TopKCodec
 from gossamer.sharding import (
+    LocalShard,
     Placement,
-    Shard,
     ShardedTensor,
     ShardGroup,
     call,
@@ -82,12 +82,12 @@ def _of_blocks(blocks: Placement, name: str) -> Placement:
 
 
 @on_ranks
-def _encode_blocks(group: ShardGroup, values: Shard, name: str) -> Shard:
-    return Shard(_of_blocks(values.placement, name), codec_of(name).encode(values.local))
+def _encode_blocks(group: ShardGroup, values: LocalShard, name: str) -> LocalShard:
+    return LocalShard(_of_blocks(values.placement, name), codec_of(name).encode(values.local))
 
 
 @on_ranks
-def _decode_blocks(group: ShardGroup, payload: Shard, name: str, out: Shard) -> None:
+def _decode_blocks(group: ShardGroup, payload: LocalShard, name: str, out: LocalShard) -> None:
     if out.local.numel():
         codec_of(name).decode(payload.local.to(out.local.device), out.local)
 
@@ -130,7 +130,9 @@ def _magnitude_bits(values: Tensor) -> Tensor:
 
 
 @on_ranks
-def _count_digits(group: ShardGroup, values: Shard, known: int, high: int, low: int) -> list[int]:
+def _count_digits(
+    group: ShardGroup, values: LocalShard, known: int, high: int, low: int
+) -> list[int]:
     """Count each digit from bit `low` to `high`, of the magnitudes with `known` above that."""
     bits = _magnitude_bits(values.local)
     if high < 8 * bits.element_size() - 1:
@@ -140,7 +142,7 @@ def _count_digits(group: ShardGroup, values: Shard, known: int, high: int, low: 
 
 
 @on_ranks
-def _count_by_run(group: ShardGroup, values: Shard, threshold: int) -> list[list[int]]:
+def _count_by_run(group: ShardGroup, values: LocalShard, threshold: int) -> list[list[int]]:
     """Count the magnitudes above the threshold in each run, and those that equal it."""
     bits = _magnitude_bits(values.local)
     runs = [bits[local] for _, local in values.placement.runs(group.rank)]
@@ -153,11 +155,11 @@ def _count_by_run(group: ShardGroup, values: Shard, threshold: int) -> list[list
 @on_ranks
 def _keep_largest(
     group: ShardGroup,
-    values: Shard,
+    values: LocalShard,
     threshold: int,
     ties_by_rank: list[int],
     payload: Placement,
-) -> Shard:
+) -> LocalShard:
     bits = _magnitude_bits(values.local)
     is_kept = bits > threshold
     is_kept[torch.nonzero(bits == threshold).view(-1)[: ties_by_rank[group.rank]]] = True
@@ -165,7 +167,7 @@ def _keep_largest(
     whole, local = _run_starts(values, group.rank)
     indices = kept + (whole - local)[torch.searchsorted(local, kept, right=True) - 1]
     parts = indices.to(TopKCodec.index_dtype(values.placement.numel)), values.local[kept].float()
-    return Shard(payload, torch.cat([as_bytes(part) for part in parts]))
+    return LocalShard(payload, torch.cat([as_bytes(part) for part in parts]))
 
 
 def _decode_largest(payload: Tensor, codec: TopKCodec, out: ShardedTensor) -> None:
@@ -179,7 +181,9 @@ def _decode_largest(payload: Tensor, codec: TopKCodec, out: ShardedTensor) -> No
 
 
 @on_ranks
-def _put_largest(group: ShardGroup, payload: Shard, dtype: torch.dtype, out: Shard) -> None:
+def _put_largest(
+    group: ShardGroup, payload: LocalShard, dtype: torch.dtype, out: LocalShard
+) -> None:
     out.local.zero_()
     if not (own := payload.local.to(out.local.device)).numel():
         return
@@ -190,7 +194,7 @@ def _put_largest(group: ShardGroup, payload: Shard, dtype: torch.dtype, out: Sha
     out.local[kept] = from_bytes(own[split:], torch.float32).to(out.local.dtype)
 
 
-def _run_starts(shard: Shard, rank: int) -> tuple[Tensor, Tensor]:
+def _run_starts(shard: LocalShard, rank: int) -> tuple[Tensor, Tensor]:
     """Return where a rank's runs begin in the whole vector, and in its local tensor."""
     runs = list(shard.placement.runs(rank))
     whole, local = (

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import PayloadCorrupt
-from gossamer.sharding import Shard, ShardedTensor, ShardGroup, gathered, on_ranks
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
 from gossamer.utils.tensors import is_finite, raw_bytes
 
@@ -58,7 +58,7 @@ def _sum_of_words(values: Tensor, offset: int = 0) -> int:
 
 
 @on_ranks
-def _sum_of_runs(group: ShardGroup, values: Shard) -> int:
+def _sum_of_runs(group: ShardGroup, values: LocalShard) -> int:
     runs, size = values.placement.runs(group.rank), values.local.element_size()
     return sum(_sum_of_words(values.local[own], whole.start * size) for whole, own in runs)
 

@@ -23,8 +23,8 @@ from gossamer.codec.logarithm import largest_size, log_bytes, log_decoded, log_e
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import EncodingError
 from gossamer.sharding import (
+    LocalShard,
     Placement,
-    Shard,
     ShardedTensor,
     ShardGroup,
     call,
@@ -236,15 +236,15 @@ def _decode_sharded(payload: Tensor, writing: Writing, out: ShardedTensor) -> No
 
 
 @on_ranks
-def _largest_of_own(group: ShardGroup, pieces: Sequence[Shard]) -> Tensor:
+def _largest_of_own(group: ShardGroup, pieces: Sequence[LocalShard]) -> Tensor:
     sizes = [float(largest_size(local)) if local.numel() else 0.0 for _, local in pieces]
     return torch.tensor(sizes, dtype=torch.float32, device="cpu")
 
 
 @on_ranks
 def _encode_own(
-    group: ShardGroup, pieces: Sequence[Shard], writing: Writing, scales: Tensor | None
-) -> Shard:
+    group: ShardGroup, pieces: Sequence[LocalShard], writing: Writing, scales: Tensor | None
+) -> LocalShard:
     values = [to_host(piece.local) for piece in pieces]
     if scales is None:
         payloads = [_encoded(own, writing) for own in values]
@@ -252,12 +252,12 @@ def _encode_own(
         first = log_bytes(0) if group.rank else 0
         payloads = [log_encoded(*pair)[first:] for pair in zip(values, scales, strict=True)]
     placement = Placement.joined(_payload_placement(piece.placement, writing) for piece in pieces)
-    return Shard(placement, torch.cat(payloads))
+    return LocalShard(placement, torch.cat(payloads))
 
 
 @on_ranks
 def _decode_own(
-    group: ShardGroup, payload: Shard, writing: Writing, scale: Tensor | None, out: Shard
+    group: ShardGroup, payload: LocalShard, writing: Writing, scale: Tensor | None, out: LocalShard
 ) -> None:
     if out.local.numel():
         own = payload.local.to(out.local.device)
@@ -267,7 +267,7 @@ def _decode_own(
 
 
 @on_ranks
-def _round_own(group: ShardGroup, values: Shard, writing: Writing) -> None:
+def _round_own(group: ShardGroup, values: LocalShard, writing: Writing) -> None:
     if values.local.numel():
         round_as_sent_(values.local, writing)
 

@@ -9,13 +9,13 @@ has the handle with its operations. `crc` sums up bytes that lie on several rank
 May import `errors` and `utils`.
 """
 
-from gossamer.sharding.group import Shard, ShardGroup, ShardJob, on_ranks
+from gossamer.sharding.group import LocalShard, ShardGroup, ShardJob, on_ranks
 from gossamer.sharding.placement import Placement
 from gossamer.sharding.tensor import ShardedTensor, adopted, call, gathered, new_sharded, placed
 
 __all__ = [
+    "LocalShard",
     "Placement",
-    "Shard",
     "ShardGroup",
     "ShardJob",
     "ShardedTensor",

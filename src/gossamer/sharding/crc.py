@@ -13,7 +13,7 @@ from operator import xor
 
 from torch import Tensor
 
-from gossamer.sharding.group import Shard, ShardGroup, on_ranks
+from gossamer.sharding.group import LocalShard, ShardGroup, on_ranks
 from gossamer.sharding.tensor import ShardedTensor
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.pieces import host_pieces
@@ -71,7 +71,7 @@ def crc32(values: Tensor) -> int:
     return int(reduce(xor, shares))
 
 
-def own_pieces(shard: Shard, rank: int) -> Iterator[tuple[int, memoryview]]:
+def own_pieces(shard: LocalShard, rank: int) -> Iterator[tuple[int, memoryview]]:
     """Yield a rank's bytes in host memory, in pieces, each with its offset in the whole tensor."""
     for whole, own in shard.placement.runs(rank):
         offset = whole.start * shard.local.element_size()
@@ -82,7 +82,7 @@ def own_pieces(shard: Shard, rank: int) -> Iterator[tuple[int, memoryview]]:
 
 
 @on_ranks
-def _share(group: ShardGroup, values: Shard) -> int:
+def _share(group: ShardGroup, values: LocalShard) -> int:
     crc = PartialCrc()
     for offset, piece in own_pieces(values, group.rank):
         crc.add(offset, piece)

@@ -61,7 +61,7 @@ def _function(name: str) -> Callable[..., Any]:
     return _FUNCTIONS[name]
 
 
-class Shard(NamedTuple):
+class LocalShard(NamedTuple):
     """One rank's part of a sharded tensor: the placement of all elements, and its own, flat."""
 
     placement: Placement
@@ -72,12 +72,12 @@ class Stored(NamedTuple):
     """A result that the ranks keep under `key`, until it is released; `shard` is the first's."""
 
     key: int
-    shard: Shard
+    shard: LocalShard
 
 
 @dataclass(frozen=True)
 class OnFirstRank:
-    """An argument that stands for a plain, flat tensor: as a `Shard` the first rank has all."""
+    """An argument that stands for a plain, flat tensor, all of which the first rank has."""
 
     values: Tensor
 
@@ -109,7 +109,7 @@ class ShardGroup:
         self.device = torch.device("cpu")
         self.kept: dict[str, Any] = {}
         self._backend = backend
-        self._shards: dict[int, Shard] = {}
+        self._shards: dict[int, LocalShard] = {}
         self._keys = itertools.count(1)  # of results; those of `store` are negative
         self._own_keys = itertools.count(-1, -1)
         self._released = deque[int]()  # the garbage collector adds to it, in any thread
@@ -125,21 +125,21 @@ class ShardGroup:
 
     # ------------------------------------------------------------------------------- on every rank
 
-    def store(self, shard: Shard) -> Stored:
+    def store(self, shard: LocalShard) -> Stored:
         """Keep a shard. All ranks call this in the same order, and meet before it is used."""
         key = next(self._own_keys)
         self._shards[key] = shard
         return Stored(key, shard)
 
-    def shard(self, reference: Sequence[int]) -> Shard:
+    def shard(self, reference: Sequence[int]) -> LocalShard:
         """Return this rank's part of a `Handle.reference`; a view."""
         key, start, stop = reference
         placement, local = self._shards[key]
         part = placement.within(start, stop)
         first = placement.within(0, start).local_numel(self.rank) if start else 0
-        return Shard(part, local[first : first + part.local_numel(self.rank)])
+        return LocalShard(part, local[first : first + part.local_numel(self.rank)])
 
-    def move(self, source: Shard, target: Shard) -> None:
+    def move(self, source: LocalShard, target: LocalShard) -> None:
         """Copy values of one type to another placement; only within a call, on all ranks."""
         read = written = 0
         transfers, staged = [], []
@@ -182,11 +182,11 @@ class ShardGroup:
 
         Args:
             args: JSON, dtypes, `Placement`s, tensors of a few values, and handles or
-                `OnFirstRank`, for each of which the function gets a `Shard`.
+                `OnFirstRank`, for each of which the function gets a `LocalShard`.
 
         Returns:
-            `Stored` if the function returns a `Shard`; `gossamer.sharding.call` makes a handle of
-            it. Otherwise the list of the ranks' results, which are JSON or small tensors.
+            `Stored` if the function returns a `LocalShard`; `gossamer.sharding.call` makes a handle
+            of it. Otherwise the list of the ranks' results, which are JSON or small tensors.
 
         Raises the error of the first rank that has one, and `RunFailed` if a rank has ended.
         """
@@ -211,7 +211,7 @@ class ShardGroup:
                 self._replies(key, has_failed=True)
                 raise
             replies = self._replies(key, has_failed=False)
-        if isinstance(result, Shard):
+        if isinstance(result, LocalShard):
             return Stored(key, result)
         return [result, *replies]
 
@@ -230,7 +230,7 @@ class ShardGroup:
     def start(self, function: Callable[..., Any], *args: Any) -> ShardJob:
         """Begin an `on_ranks` function in a new thread of each rank; for arguments see `call`.
 
-        It is for long work of each rank alone, and must not `move` or return a `Shard`.
+        It is for long work of each rank alone, and must not `move` or return a `LocalShard`.
         """
         number = next(self._keys)
         self.call(_begin_job, number, _name_of(function), args)
@@ -269,7 +269,7 @@ class ShardGroup:
         reply: dict[str, Any] = {"left": leaves}
         try:
             result = self._run(line)
-            reply["result"] = None if isinstance(result, Shard) else result
+            reply["result"] = None if isinstance(result, LocalShard) else result
         except _EXPECTED as error:
             reply["error"] = self._described(error)
         except BaseException as error:
@@ -290,7 +290,7 @@ class ShardGroup:
             self._shards.pop(each, None)
         with torch.no_grad():
             result = _function(name)(self, *args)
-        if isinstance(result, Shard):
+        if isinstance(result, LocalShard):
             self._shards[key] = result
         return result
 
@@ -301,7 +301,7 @@ class ShardGroup:
             if "$first" in fields:
                 index, numel, kind = fields["$first"]
                 own = torch.empty(0, dtype=kind, device="cpu") if self.rank else plain[index]
-                return Shard(Placement.of([numel], [0]), own)
+                return LocalShard(Placement.of([numel], [0]), own)
             if "$placement" in fields:
                 return Placement.of(*fields["$placement"])
             if "$dtype" not in fields:

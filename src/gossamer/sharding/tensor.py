@@ -20,7 +20,7 @@ from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
-from gossamer.sharding.group import OnFirstRank, Shard, ShardGroup, Stored, on_ranks
+from gossamer.sharding.group import LocalShard, OnFirstRank, ShardGroup, Stored, on_ranks
 from gossamer.sharding.placement import Placement
 
 FEW_VALUES = 2048  # a new tensor of fewer, such as flags or counters, is a plain one
@@ -111,13 +111,15 @@ class ShardedTensor(Tensor):
         return _in_first_process(op, named) if result is NotImplemented else result
 
 
-def call(group: ShardGroup, function: Callable[..., Shard | None], *args: Any) -> ShardedTensor:
+def call(
+    group: ShardGroup, function: Callable[..., LocalShard | None], *args: Any
+) -> ShardedTensor:
     """Return a flat handle of the shards that an `on_ranks` function returns on the ranks."""
     stored: Stored = group.call(function, *args)
     return ShardedTensor(_Values(group, stored), 0, (stored.shard.placement.numel,))
 
 
-def adopted(group: ShardGroup, shard: Shard) -> Tensor:
+def adopted(group: ShardGroup, shard: LocalShard) -> Tensor:
     """Return a flat handle of the ranks' own tensors on the first rank, and its own on the others.
 
     All ranks call it, as `ShardGroup.store` says.
@@ -294,27 +296,27 @@ def _warn_of_gathering(name: str) -> None:
 @on_ranks
 def _allocate(
     group: ShardGroup, placement: Placement, dtype: torch.dtype, value: float | None
-) -> Shard:
+) -> LocalShard:
     local = torch.empty(placement.local_numel(group.rank), dtype=dtype, device=group.device)
-    return Shard(placement, local if value is None else local.fill_(value))
+    return LocalShard(placement, local if value is None else local.fill_(value))
 
 
 @on_ranks
-def _move(group: ShardGroup, source: Shard, target: Shard) -> None:
+def _move(group: ShardGroup, source: LocalShard, target: LocalShard) -> None:
     group.move(source, target)
 
 
 @on_ranks
-def _concatenate(group: ShardGroup, shards: list[Shard]) -> Shard:
+def _concatenate(group: ShardGroup, shards: list[LocalShard]) -> LocalShard:
     local = torch.cat([shard.local.to(group.device) for shard in shards])
-    return Shard(Placement.joined(shard.placement for shard in shards), local)
+    return LocalShard(Placement.joined(shard.placement for shard in shards), local)
 
 
 def _run(name: str, named: dict[str, Any]) -> Any:
     """Run an operation, such as "aten.add.Tensor", on this rank's part of its arguments."""
     space, packet, overload = name.split(".")
     op: OpOverload = getattr(getattr(getattr(torch.ops, space), packet), overload)
-    local = {key: v.local if isinstance(v, Shard) else v for key, v in named.items()}
+    local = {key: v.local if isinstance(v, LocalShard) else v for key, v in named.items()}
     if packet != "copy_":  # a payload may still be in host memory
         tensors = [value for value in local.values() if isinstance(value, Tensor)]
         device = (_written(op, local) or [t for t in tensors if not t.is_cpu] or tensors)[0].device
@@ -323,9 +325,11 @@ def _run(name: str, named: dict[str, Any]) -> Any:
 
 
 @on_ranks
-def _apply(group: ShardGroup, name: str, named: dict[str, Any], like: Shard | None) -> Shard | None:
+def _apply(
+    group: ShardGroup, name: str, named: dict[str, Any], like: LocalShard | None
+) -> LocalShard | None:
     result = _run(name, named)
-    return None if like is None else Shard(like.placement, result)
+    return None if like is None else LocalShard(like.placement, result)
 
 
 @on_ranks

@@ -193,7 +193,7 @@ class GroupSite:
         return placed(whole, like)
 
     def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
-        shard = sharding.Shard(_placement_of(shapes, self.size), shares)
+        shard = sharding.LocalShard(_placement_of(shapes, self.size), shares)
         return sharding.adopted(self._shard_group(shares.device), shard)
 
     def _shard_group(self, device: torch.device) -> sharding.ShardGroup:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.sharding import Shard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
 
@@ -126,12 +126,12 @@ def _room(group: ShardGroup | None) -> tuple[str, int | None]:
 
 
 @on_ranks
-def _new_shard(group: ShardGroup, like: Shard) -> Shard:
-    return Shard(like.placement, torch.empty_like(like.local, device="cpu"))
+def _new_shard(group: ShardGroup, like: LocalShard) -> LocalShard:
+    return LocalShard(like.placement, torch.empty_like(like.local, device="cpu"))
 
 
 @on_ranks
-def _copy_shards(group: ShardGroup, pairs: Sequence[tuple[Shard, Shard]]) -> None:
+def _copy_shards(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
     for source, target in pairs:
         _copy(source.local.detach(), target.local)
         beat()

@@ -19,7 +19,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossamer.sharding import Shard, ShardedTensor, ShardGroup, gathered, on_ranks
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.sharding.crc import PartialCrc, own_pieces
 from gossamer.utils.pieces import PIECE_BYTES
 from gossamer.utils.stored_tensors import identity_of, read_values
@@ -139,7 +139,7 @@ def _identity(group: ShardGroup, name: str, mode: str) -> list[int] | None:
 
 @on_ranks
 def _write_own(
-    group: ShardGroup, name: str, shards: Sequence[tuple[int, Shard]], blind: Sequence[int]
+    group: ShardGroup, name: str, shards: Sequence[tuple[int, LocalShard]], blind: Sequence[int]
 ) -> int:
     if group.rank in blind:
         return 0
@@ -153,7 +153,7 @@ def _write_own(
 
 @on_ranks
 def _read_own(
-    group: ShardGroup, name: str, shards: Sequence[tuple[int, Shard]], blind: Sequence[int]
+    group: ShardGroup, name: str, shards: Sequence[tuple[int, LocalShard]], blind: Sequence[int]
 ) -> None:
     if group.rank in blind:
         return

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from gossamer.cluster.storage.sharded_files import UNSYNCED_BYTES_MAX, read_shards, write_shards
 from gossamer.errors import RunFailed
-from gossamer.sharding import Placement, Shard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.sharding.crc import PartialCrc
 from gossamer.utils.pieces import host_pieces
 from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
@@ -193,7 +193,7 @@ def _release(group: ShardGroup, name: str) -> None:
 
 
 @on_ranks
-def _append_own(group: ShardGroup, name: str, folder: str, shard: Shard) -> int:
+def _append_own(group: ShardGroup, name: str, folder: str, shard: LocalShard) -> int:
     """Write a rank's part, in the folder if its machine has that, and return its index."""
     if name not in group.kept:
         own = Path(folder if Path(folder).is_dir() else tempfile.gettempdir())
@@ -204,8 +204,8 @@ def _append_own(group: ShardGroup, name: str, folder: str, shard: Shard) -> int:
 
 
 @on_ranks
-def _read_own(group: ShardGroup, name: str, index: int, placement: Placement) -> Shard:
-    return Shard(placement, group.kept[name].read(index))
+def _read_own(group: ShardGroup, name: str, index: int, placement: Placement) -> LocalShard:
+    return LocalShard(placement, group.kept[name].read(index))
 
 
 @on_ranks

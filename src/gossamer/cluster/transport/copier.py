@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
-from gossamer.sharding import Shard, ShardedTensor, ShardGroup, call, gathered, on_ranks
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, gathered, on_ranks
 from gossamer.training.devices import Sideline, device_thread, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
@@ -106,7 +106,7 @@ class Copier:
         return self._copy("copying a payload to its device", work)
 
     def _on_ranks(
-        self, function: Callable[..., Shard], payload: ShardedTensor, reason: str
+        self, function: Callable[..., LocalShard], payload: ShardedTensor, reason: str
     ) -> Tensor | Copy:
         """Return a sharded payload itself in a site without devices, else a `Copy` by its ranks."""
         if payload.group.device.type == "cpu":
@@ -142,10 +142,10 @@ class Copier:
 
 
 @on_ranks
-def _to_host(group: ShardGroup, payload: Shard) -> Shard:
-    return Shard(payload.placement, to_host(payload.local))
+def _to_host(group: ShardGroup, payload: LocalShard) -> LocalShard:
+    return LocalShard(payload.placement, to_host(payload.local))
 
 
 @on_ranks
-def _to_device(group: ShardGroup, payload: Shard) -> Shard:
-    return Shard(payload.placement, to_device(payload.local, group.device))
+def _to_device(group: ShardGroup, payload: LocalShard) -> LocalShard:
+    return LocalShard(payload.placement, to_device(payload.local, group.device))

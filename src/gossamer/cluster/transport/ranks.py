@@ -20,7 +20,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pieces import DataPort, unpack_manifest
 from gossamer.errors import ConfigError
-from gossamer.sharding import Placement, Shard, ShardGroup, on_ranks
+from gossamer.sharding import LocalShard, Placement, ShardGroup, on_ranks
 from gossamer.utils.host_memory import returned_memory
 
 
@@ -78,7 +78,9 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
 
 
 @on_ranks
-def lend(group: ShardGroup, name: str, payload: Shard, loan: dict[str, Any]) -> tuple[str, str]:
+def lend(
+    group: ShardGroup, name: str, payload: LocalShard, loan: dict[str, Any]
+) -> tuple[str, str]:
     """Lend this rank's part of a payload, and return its port's address and id."""
     rank: Rank = group.kept[name]
     port = rank.open_port(loan["peer_host"])
@@ -88,7 +90,7 @@ def lend(group: ShardGroup, name: str, payload: Shard, loan: dict[str, Any]) -> 
 
 
 @on_ranks
-def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) -> Shard:
+def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) -> LocalShard:
     """Allocate this rank's part of a payload, and begin to fetch it.
 
     It lies as it did at its sender, or in proportion, so that it usually meets the rank's part of
@@ -107,7 +109,7 @@ def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) ->
     checked = dtype if message["is_checked"] else None
     own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked)
     fetcher.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), message["peer"])
-    return Shard(placement, local)
+    return LocalShard(placement, local)
 
 
 @on_ranks
