@@ -176,7 +176,9 @@ def _copied(tensor: Tensor, device: torch.device) -> Tensor:
     if tensor.numel() < _PINNED_LEAST or not tensor.is_contiguous():
         return tensor.to(device)
     copy = torch.empty_like(tensor, device=device)
-    pieces = zip(*(each.view(-1).split(_PIECE_VALUES) for each in (tensor, copy)), strict=True)
+    pieces = zip(
+        *(torch.split(each.view(-1), _PIECE_VALUES) for each in (tensor, copy)), strict=True
+    )
     if tensor.is_cpu and copy.is_cuda:
         with current_device(device):
             _upload(pieces, device)
