@@ -1447,6 +1447,21 @@ def test_a_syncer_that_was_killed_before_its_first_save_begins_anew() -> None:
     assert entry is not None and entry.start == "learners"
 
 
+def test_a_broken_link_costs_a_learner_its_place_only_in_the_final_average() -> None:
+    rig = Rig(2, num_rounds=1, num_syncers=1)
+    rig.members.seats[2].phase = "running"
+    rig.enter(0)
+    rig.enter(1)
+    rig.round = [0, 0]
+    cut = {f"w{worker}": {"repeats": True, "unreached": (1 - worker,)} for worker in range(2)}
+    for completed, expected in ((0, "running"), (1, "lost")):
+        for record in rig.members.seats[:2]:
+            record.rounds_completed = completed
+        pass_time(rig, DEADLINE_S + 2, **cut)
+        assert phases(rig)[:2] == ["running", expected]
+    assert rig.members.losses[-1].cause == "link"
+
+
 def test_workers_that_begin_again_find_a_syncer_that_runs_on() -> None:
     rig = Rig(2, num_syncers=1)
     rig.members.seats[2].phase = "running"

@@ -44,6 +44,9 @@ def choose_eviction(
     records: Sequence[MemberRecord], now_s: float, plan: RunSpec
 ) -> Eviction | None:
     """Return the worker to evict; None while the round can be completed."""
+    if plan.num_syncers:  # workers depend on each other only in the final average of `gm.join`
+        done = [r for r in records if r.rounds_completed >= plan.num_rounds and r.role == "worker"]
+        return _blamed(done) or _cut_off(records, now_s, plan.deadline_s, among=done)
     return (
         _blamed(records)
         or _cut_off(records, now_s, plan.deadline_s)
@@ -122,14 +125,19 @@ def _ends(links: Iterable[Link], worker: int) -> list[int]:
     return sorted(a + b - worker for a, b in links if worker in (a, b))
 
 
-def _cut_off(records: Sequence[MemberRecord], now_s: float, patience_s: float) -> Eviction | None:
+def _cut_off(
+    records: Sequence[MemberRecord],
+    now_s: float,
+    patience_s: float,
+    among: Sequence[MemberRecord] | None = None,
+) -> Eviction | None:
     """Return the worker with the most broken links, then the one with the highest index.
 
-    Only links between workers that repeat an average of the same round count.
+    Only links between workers that repeat an average of the same round count, and with `among`
+    only those between these.
     """
-    stuck = {
-        record.worker: record for record in records if record.phase == "running" and record.repeats
-    }
+    candidates = records if among is None else among
+    stuck = {r.worker: r for r in candidates if r.phase == "running" and r.repeats}
     links = {
         (a, b): since_s
         for (a, b), since_s in _broken_links(stuck.values()).items()

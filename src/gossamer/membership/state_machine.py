@@ -400,8 +400,6 @@ class Membership:
 
     def _evict_blocker(self, now_s: float) -> None:
         """Evict one worker if a round cannot be completed with it."""
-        if self.plan.num_syncers:  # with syncers no worker depends on another
-            return
         left_out = choose_eviction(self.seats, now_s, self.plan)
         if left_out is not None and not is_irreplaceable(self.seats, self.seats[left_out.worker]):
             self._lose(self.seats[left_out.worker], left_out.cause, left_out.reason, now_s)
