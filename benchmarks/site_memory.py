@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import sys
 import tempfile
 import time
 from multiprocessing.connection import Connection
@@ -101,6 +102,10 @@ def be_rank(options: argparse.Namespace, job: Row, rank: int, pipe: Connection) 
         ).start()
     rows = [{"between": peak(), "round": -1}]
     for step in range(job["rounds"] * INNER_STEPS):
+        is_over = torch.tensor(float("until" in job and job["until"].exists()))
+        dist.all_reduce(is_over)
+        if is_over:
+            break
         loss = loop.step()
         row = {"within": peak(), "round": step // INNER_STEPS, "loss": float(loss)}
         began_s = time.monotonic()
@@ -134,11 +139,12 @@ def together(
     coordinator, pipe = started(coordinate, options, Path(tempfile.mkdtemp(dir=folder)))
     try:
         job |= {"address": pipe.recv()}
-        rounds = options.rounds
-        stays = Site(options, folder, worker=0, rounds=rounds * (6 if rejoins else 1), **job)
-        others = [Site(options, folder, worker=1, rounds=rounds, **job).rows()]
+        done = Path(tempfile.mkdtemp(dir=folder)) / "done"
+        stays = Site(options, folder, worker=0, rounds=10**6, until=done, **job)
+        others = [Site(options, folder, worker=1, rounds=options.rounds, **job).rows()]
         if rejoins:
             others.append(Site(options, folder, worker=1, rounds=1, **job).rows())
+        done.touch()
         return [stays.rows(), *others]
     finally:
         coordinator.kill()
@@ -165,6 +171,7 @@ def measure(options: argparse.Namespace, folder: Path) -> Row:
         "rounds_in_p": added(leaves),
     }
     if not options.once:
+        print(json.dumps(result), file=sys.stderr)
         saving = together(options, folder, rejoins=False, saves_to=folder)
         result |= {"donor_in_p": added(stays), "joiner_in_p": added(joins[0])}
         result |= {"checkpoints_in_p": max(map(added, saving))}

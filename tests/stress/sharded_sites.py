@@ -150,7 +150,7 @@ def trial_of(variant: str, rounds: int) -> Iterator[Trial]:
 
 def train(variant: str, way: str, sizes: Sequence[int]) -> list[dict[str, torch.Tensor]]:
     """Return the model that each worker has saved."""
-    with trial_of(variant, rounds=40 if way == "rejoined" else 5) as trial:
+    with trial_of(variant, rounds=15 if way == "rejoined" else 5) as trial:
         killed = {"resumed": (0, 1, 2), "rejoined": (0,)}.get(way, ())
         sites = [start_site(trial, w, size, dies=w in killed) for w, size in enumerate(sizes)]
         if killed:

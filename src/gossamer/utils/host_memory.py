@@ -10,8 +10,11 @@ from __future__ import annotations
 import ctypes
 import mmap
 import platform
+import weakref
+from collections import deque
 from contextlib import suppress
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,6 +24,8 @@ _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page cos
 _SPARE_BYTES = 16 << 20
 HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
+_KEPT_BLOCK_BYTES = 16 << 20
+_spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
 
 
 def return_freed_memory() -> bool:
@@ -47,20 +52,39 @@ def return_unused_memory() -> None:
 
 
 def returned_memory(num_bytes: int) -> Tensor:
-    """Return memory [num_bytes], uint8, that goes back to the system as soon as it is freed.
+    """Return memory [num_bytes], uint8, that goes back to the system when it is freed.
 
     In a user's program the C library keeps its settings, and would retain much of the memory of
-    messages. Raises `OSError` or `RuntimeError` where there is none.
+    messages. Only the last few small blocks are kept, for the next messages of their size: the
+    system takes longer to provide pages than a socket to fill them. Raises `OSError` or
+    `RuntimeError` where there is none.
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
+    size = -(-num_bytes // _LARGE_BYTES) * _LARGE_BYTES
+    block = _spare_block(size) or _new_block(size)
+    memory = np.frombuffer(block, np.uint8, count=num_bytes)
+    if size <= _KEPT_BLOCK_BYTES:
+        weakref.finalize(memory, _spare.append, block).atexit = False
+    return torch.from_numpy(memory)
+
+
+def _spare_block(size: int) -> memoryview | None:
+    for _ in range(len(_spare)):
+        with suppress(IndexError):  # another thread has taken the last one
+            block = _spare.popleft()
+            if len(block) == size:
+                return block
+            _spare.append(block)
+    return None
+
+
+def _new_block(size: int) -> memoryview:
     # Touching small pages takes as long as three copies. Huge ones begin at multiples of their
     # size, and what is mapped around them takes no memory.
-    mapped = num_bytes + 2 * HUGE_PAGE_BYTES
-    block = mmap.mmap(-1, mapped, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    block = mmap.mmap(-1, size + 2 * HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     start = -ctypes.addressof(ctypes.c_char.from_buffer(block)) % HUGE_PAGE_BYTES
     if hasattr(mmap, "MADV_HUGEPAGE"):
-        length = round(num_bytes / HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
         with suppress(OSError):  # a kernel that has none
-            block.madvise(mmap.MADV_HUGEPAGE, start, length)
-    return torch.frombuffer(block, dtype=torch.uint8, offset=start, count=num_bytes)
+            block.madvise(mmap.MADV_HUGEPAGE, start, size // HUGE_PAGE_BYTES * HUGE_PAGE_BYTES)
+    return memoryview(block)[start : start + size]
