@@ -16,6 +16,7 @@ import pytest
 import torch
 from rich.console import Console
 from torch import nn
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
 from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
@@ -476,6 +477,21 @@ async def test_a_local_process_tells_its_events_and_its_last_words(tmp_path: Pat
     assert process.last_words() == "oh no"
     assert told == [(4, "boundary", {"round": 1})]
     assert (tmp_path / "worker-004" / "log.txt").read_text() == "oh no\n"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("code", "cause"), [(1, "KeyError: 'text'"), (-9, "killed by SIGKILL")])
+async def test_the_cause_is_taken_from_torchruns_report(
+    tmp_path: Path, code: int, cause: str
+) -> None:
+    failures = {rank: ProcessFailure(rank, 100 + rank, code, "<N/A>") for rank in (1, 0)}
+    failures[0].timestamp = failures[1].timestamp + 1
+    report = ChildFailedError("train.py", failures)
+    output = f"[rank1]: KeyError: 'text'\n[rank0]: RuntimeError: connection closed\n{report}"
+    script = OwnScript(tmp_path / "log", f"raise SystemExit({output!r})")
+    process = await start_here(lambda worker: script, 0, lambda *_: None)
+    assert await process.wait() == 1
+    assert process.last_words() == f"rank 1: {cause}"
 
 
 @pytest.mark.processes

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -281,8 +282,20 @@ class Child:
             return ""  # it had no chance to write why it ended, so its last line is unrelated
         with self._program.log.open("rb") as file:
             file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
-            lines = file.read().decode(errors="replace").strip().splitlines()
-        return lines[-1] if lines else ""
+            text = file.read().decode(errors="replace").strip()
+        return _torchrun_cause(text) or (text.splitlines() or [""])[-1]
+
+
+def _torchrun_cause(output: str) -> str | None:
+    """Return the first failure, if the output ends with torchrun's report of failed ranks."""
+    before, _, report = output.rpartition("Root Cause (first observed failure):")
+    found = re.search(r"^ +rank +: (\d+).*\n +exitcode +: (-?\d+)", report, re.MULTILINE)
+    if found is None or not report.endswith("==="):
+        return None
+    rank, code = map(int, found.groups())
+    # PyTorch puts the rank in front of each line of an uncaught exception.
+    errors = re.findall(rf"^\[rank{rank}\]: (\S.*)", before, re.MULTILINE) if code > 0 else []
+    return f"rank {rank}: {errors[-1] if errors else describe_exit(code)}"
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
