@@ -81,6 +81,8 @@ def test_reductions_gather_nothing(group: ShardGroup, monkeypatch: pytest.Monkey
     norm = torch.linalg.vector_norm
     assert float(norm(a, dtype=torch.float64)) == pytest.approx(np.linalg.norm(x.double()), 1e-14)
     assert float(a.sum()) == pytest.approx(float(x.sum()), 1e-4)
+    assert float(a.abs().mean()) == pytest.approx(float(x.abs().mean()), 1e-5)
+    torch.testing.assert_close((a.half() + 100).mean(), (x.half() + 100).mean())
     assert float(a.dot(b)) == pytest.approx(float(x.dot(y)), 1e-4)
     assert (a.max(), *a.aminmax(), a[:2].min()) == (x.max(), *x.aminmax(), x[:2].min())
     assert torch.equal(a, a.clone()) and not torch.equal(a, b)

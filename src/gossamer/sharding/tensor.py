@@ -106,6 +106,8 @@ class ShardedTensor(Tensor):
             result = _new(named, named.get("fill_value", _NEW[name]))
         elif op is torch.ops.aten.cat.default:
             result = _concatenated(named)
+        elif op is torch.ops.aten.mean.default:
+            result = _mean(named)
         else:
             result = _reduced(op, named)
         return _in_first_process(op, named) if result is NotImplemented else result
@@ -244,6 +246,15 @@ def _concatenated(named: dict[str, Any]) -> Any:
         return NotImplemented
     group = next(tensor.group for tensor in tensors if isinstance(tensor, ShardedTensor))
     return call(group, _concatenate, [_argument(tensor) for tensor in tensors])
+
+
+def _mean(named: dict[str, Any]) -> Any:
+    values = named["self"]
+    dtype = named.get("dtype") or values.dtype
+    if not dtype.is_floating_point:
+        return NotImplemented
+    total = values.sum(dtype=torch.promote_types(dtype, torch.float32))  # fp16 would overflow
+    return total.div(values.numel()).to(dtype)
 
 
 def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
