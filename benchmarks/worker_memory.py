@@ -7,7 +7,9 @@ resident memory after the first round, above what it had with everything importe
 Two sizes tell what grows with the model (copies of P) from what does not (buffers of gRPC, code).
 
 The allowance is 1.15 times (model + outer state + one payload): 4 P for the model (parameters,
-gradient, two moments of AdamW), the P of the method's state tensors, and 1 P for a payload.
+gradient, two moments of AdamW), the P of the method's state tensors, and 1 P for a payload. With
+`--checkpoint-every` a worker writes from a copy of its state, if the machine has room for one. That
+adds at most the parameters, the moments and the outer state to the allowance.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ FORK = multiprocessing.get_context("fork")  # torch is imported once
 TENSORS = 32
 MODEL = 4  # parameters, gradient, and AdamW's two moments
 PAYLOAD = 1
+SAVED = 3  # the model without its gradient
 
 
 class Blocks:
@@ -154,7 +157,8 @@ def measure(options: argparse.Namespace, method: str) -> dict[str, Any]:
     _, (replica,) = job.build_engine().new_replicas(1)
     state = job.method.init(replica)
     outer = sum(tensor.numel() for tensor in state_tensors(state).values()) / replica.layout.numel
-    allowed = 1.15 * (MODEL + outer + PAYLOAD)
+    copy = SAVED + outer if options.checkpoint_every else 0
+    allowed = 1.15 * (MODEL + outer + PAYLOAD) + copy
     return {
         "method": method,
         "peak_in_p": round(peaks[1] / (4 * large), 2),  # all of it, at the larger size

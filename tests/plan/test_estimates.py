@@ -222,7 +222,7 @@ def test_ranks_divide_the_host_memory_of_their_site() -> None:
     site = (1.5 * 3 + 5) * 4e9  # parameters, anchor and momentum; a checkpoint with two moments
     assert diloco.rank_host_memory == pytest.approx((site / 2, site / 8), rel=1e-3)
     assert diloco.syncer_host_memory is None
-    assert decoupled.syncer_host_memory == pytest.approx((1.5 * 2 + 2) * 4e9, rel=1e-3)
+    assert decoupled.syncer_host_memory == pytest.approx(1.5 * 2 * 4e9, rel=1e-3)  # no copy
 
 
 def test_failures_cost_their_time() -> None:

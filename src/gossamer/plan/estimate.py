@@ -274,7 +274,7 @@ def _syncer_host_memory(question: Question, method: Method) -> float | None:
     model = question.model()
     size = syncer_state_bytes(model.layout, method, question.num_sites)
     held = size * model.num_parameters / model.layout.numel
-    return StateBytes(held, saved=held).host_memory(method.num_syncers)
+    return StateBytes(held, saved=0).host_memory(method.num_syncers)  # it saves without a copy
 
 
 def _pause_s(question: Question, method: Method, state: StateBytes) -> float:
