@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 import sys
 import tomllib
@@ -139,9 +140,14 @@ def test_two_sites_measure_their_link(tmp_path: Path) -> None:
     line = leader.stderr.readline()
     assert "--join 127.0.0.1:" in line, line + leader.stderr.read()
     address = line.partition("--join ")[2].split()[0]
-    follower = start("--join", address, "--index", "1", "--out", "other.toml")
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        port = holder.getsockname()[1]
+    own = ("--listen", f"127.0.0.1:{port}", "--advertise", f"localhost:{port}")
+    follower = start("--join", address, "--index", "1", *own, "--out", "other.toml")
     words = [process.communicate(timeout=120)[1] for process in (leader, follower)]
     assert (leader.returncode, follower.returncode) == (0, 0), words
+    assert f"worker 1 is here, at localhost:{port}" in words[0]
     tables = {
         "network": "links.toml",
         "train": {"workers": 2},
