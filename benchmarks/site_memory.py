@@ -2,16 +2,20 @@
 
     python benchmarks/site_memory.py --millions 100
 
-A site trains alone, and then with a second one by `gm.join`: once without a folder, in which run
-the second site leaves and joins again, and once with a checkpoint in each round. Each rank notes
-its peaks of resident memory, within `run.step` and outside it. The figure is the largest
-excess of any rank over the same phase of the site alone, in multiples P of the model's fp32 bytes.
-`--once` only trains, without a folder: for the largest model that the machine holds.
+A site steps alone, and then with a second one by `gm.join`: once without a folder, in which run the
+second site leaves and joins again, and once with a checkpoint in each round. Each rank notes its
+peaks of resident memory, within `run.step` and outside it. The figure is the largest excess of any
+rank over the same phase of the site alone, in multiples P of the model's fp32 bytes. Gradients are
+constant there, as the buffers of forward passes would hide what is added.
+
+`--once` really trains, with a single process as the second site, and prints losses and peaks: for
+the largest model that the machine holds.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import os
 import sys
@@ -30,7 +34,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
 from gossamer.methods import build_method
-from gossamer.utils.host_memory import return_unused_memory
+from gossamer.utils.host_memory import return_freed_memory, return_unused_memory
 
 WIDTH, VOCABULARY, TOKENS = 768, 2048, 16
 Row = dict[str, Any]
@@ -65,6 +69,14 @@ class ShardedLoop:
         self.optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
         torch.manual_seed(100 * worker + dist.get_rank())
 
+    def step_without_data(self) -> torch.Tensor:
+        for parameter in self.model.parameters():
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+                parameter.grad.to_local().normal_()
+        self.optimizer.step()
+        return torch.ones(())
+
     def step(self) -> torch.Tensor:
         tokens = torch.arange(TOKENS)[None] + torch.randint(8, ())
         self.optimizer.zero_grad()
@@ -84,8 +96,8 @@ def peak() -> int:
 
 def be_rank(options: argparse.Namespace, job: Row, rank: int, pipe: Connection) -> None:
     """Train for the job's rounds; send the peaks in and between the steps, and the losses."""
-    store = dist.FileStore(job["store"], options.ranks)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=options.ranks)
+    store = dist.FileStore(job["store"], job["ranks"])
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=job["ranks"])
     loop = ShardedLoop(options.millions, job["worker"])
     run = None
     peak()
@@ -106,7 +118,7 @@ def be_rank(options: argparse.Namespace, job: Row, rank: int, pipe: Connection) 
         dist.all_reduce(is_over)
         if is_over:
             break
-        loss = loop.step()
+        loss = loop.step() if options.once else loop.step_without_data()
         row = {"within": peak(), "round": step // INNER_STEPS, "loss": float(loss)}
         began_s = time.monotonic()
         if run is not None:
@@ -122,7 +134,8 @@ class Site:
 
     def __init__(self, options: argparse.Namespace, folder: Path, **job: Any) -> None:
         job["store"] = str(Path(tempfile.mkdtemp(dir=folder)) / "store")
-        self._ranks = [started(be_rank, options, job, rank) for rank in range(options.ranks)]
+        job["ranks"] = 1 if options.once and job["worker"] else options.ranks
+        self._ranks = [started(be_rank, options, job, rank) for rank in range(job["ranks"])]
 
     def rows(self) -> list[list[Row]]:
         """Wait for the end, and return each rank's rows."""
@@ -139,8 +152,9 @@ def together(
     coordinator, pipe = started(coordinate, options, Path(tempfile.mkdtemp(dir=folder)))
     try:
         job |= {"address": pipe.recv()}
+        rounds = options.rounds if options.once else 10**6
         done = Path(tempfile.mkdtemp(dir=folder)) / "done"
-        stays = Site(options, folder, worker=0, rounds=10**6, until=done, **job)
+        stays = Site(options, folder, worker=0, rounds=rounds, until=done, **job)
         others = [Site(options, folder, worker=1, rounds=options.rounds, **job).rows()]
         if rejoins:
             others.append(Site(options, folder, worker=1, rounds=1, **job).rows())
@@ -152,6 +166,16 @@ def together(
 
 def measure(options: argparse.Namespace, folder: Path) -> Row:
     num_bytes = 4 * sum(parameter.numel() for parameter in llama(options.millions).parameters())
+    result: Row = {"millions": round(num_bytes / 4e6), "ranks": options.ranks}
+    if options.once:
+        return_freed_memory()  # or glibc keeps the buffers of all layers
+        site, single = together(options, folder, rejoins=False)
+        peaks = [max(max(r.get("within", 0), r["between"]) for r in rows) for rows in site + single]
+        return result | {
+            "losses": [round(row["loss"], 2) for row in site[0][1:]],
+            "pauses_s": [round(row["pause_s"], 1) for row in site[0][INNER_STEPS::INNER_STEPS]],
+            "peaks_gb": [round(each / 1e9, 2) for each in peaks],
+        }
     alone = Site(options, folder, worker=0, address=None, rounds=2).rows()
 
     def added(ranks: list[list[Row]]) -> float:
@@ -162,20 +186,15 @@ def measure(options: argparse.Namespace, folder: Path) -> Row:
         ]
         return round(max(excess) / num_bytes, 2)
 
-    stays, leaves, *joins = together(options, folder, rejoins=not options.once)
-    steps = leaves[0][1:]
-    result = {
-        "millions": round(num_bytes / 4e6),
-        "ranks": options.ranks,
-        "losses": [round(steps[0]["loss"], 2), round(steps[-1]["loss"], 2)],
+    stays, leaves, joins = together(options, folder, rejoins=True)
+    result |= {
         "rounds_in_p": added(leaves),
+        "donor_in_p": added(stays),
+        "joiner_in_p": added(joins),
     }
-    if not options.once:
-        print(json.dumps(result), file=sys.stderr)
-        saving = together(options, folder, rejoins=False, saves_to=folder)
-        result |= {"donor_in_p": added(stays), "joiner_in_p": added(joins[0])}
-        result |= {"checkpoints_in_p": max(map(added, saving))}
-    return result
+    print(json.dumps(result), file=sys.stderr)
+    saving = together(options, folder, rejoins=False, saves_to=folder)
+    return result | {"checkpoints_in_p": max(map(added, saving))}
 
 
 def main() -> None:
@@ -188,6 +207,8 @@ def main() -> None:
     parser.add_argument("--once", action="store_true")
     options = parser.parse_args(namespace=argparse.Namespace(workers=2))
     torch.set_num_threads(1)
+    for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # code is not counted
+        importlib.import_module(module)
     with tempfile.TemporaryDirectory() as folder:
         print(json.dumps(measure(options, Path(folder))))
 

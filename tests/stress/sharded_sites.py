@@ -15,6 +15,7 @@ count. Exits with 1 if a difference exceeds 1e-5 or a loss does not fall.
 
 from __future__ import annotations
 
+import importlib
 import multiprocessing
 import os
 import signal
@@ -171,6 +172,8 @@ def loss_of(weights: dict[str, torch.Tensor] | None) -> float:
 
 def main(names: Sequence[str]) -> int:
     torch.set_num_threads(1)
+    for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # or each rank would, for seconds
+        importlib.import_module(module)
     failures = 0
     for name in names:
         variant = f"{name}{',' if ':' in name else ':'}inner_steps={STEPS}"
