@@ -1,20 +1,20 @@
 """What a site's ranks spend beside training: the pause at a round's end, and host memory.
 
 A site has one rank for each GPU, and each rank works on its own share of the model with one core.
-The constants are measured on a CPU, with `benchmarks/pause.py` and `benchmarks/join_costs.py`.
+The constants are measured on a CPU, with `benchmarks/pause.py` and `benchmarks/site_memory.py`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-PAUSE_S_PER_PARAMETER = 1.0 / 64e6
+PAUSE_S_PER_PARAMETER = 1.6 / 64e6
 """Seconds of one core for the arithmetic and the copies of one exchange in fp32."""
 
-CODEC_PAUSE_FACTOR = 1.25
+CODEC_PAUSE_FACTOR = 1.2
 """The factor on that time with a codec."""
 
-CHECKPOINT_COPY_BYTES_PER_S = 2e9
+CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 """The rate at which one core copies state for a checkpoint, which is written beside training."""
 
 TEMPORARIES_SHARE = 0.2
