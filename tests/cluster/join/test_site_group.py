@@ -1,10 +1,13 @@
-"""A site whose processes cannot connect by gloo says which variable to set."""
+"""The gloo groups of a site: failures to connect name the variable to set; exits are clean."""
 
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import torch.distributed as dist
@@ -45,3 +48,26 @@ def test_a_long_wait_names_it_too(
     GroupSite(group)
     assert "set GLOO_SOCKET_IFNAME" in caplog.text
     assert "it is not set here" in caplog.text
+
+
+NEVER_ENTERED = """
+import os, sys, torch, torch.distributed as dist
+from gossamer.cluster.join.process_group import GroupSite
+from gossamer.sharding import group
+group.TICK_S = 0.05
+child = os.fork()
+dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=int(child > 0), world_size=2)
+site = GroupSite(dist.group.WORLD)
+site.combine(torch.zeros(2), ((4,),))
+site.meet()
+if not child:  # the first rank calls the second while that one exits
+    site._shards._thread.join()
+    os._exit(0)
+sys.exit(7)
+"""
+
+
+@pytest.mark.processes
+def test_a_rank_that_never_enters_the_run_keeps_its_exit_code(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", NEVER_ENTERED, tmp_path / "store"], check=False)
+    assert done.returncode == 7

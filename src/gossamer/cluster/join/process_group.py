@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import logging
 import os
@@ -200,6 +201,8 @@ class GroupSite:
         if self._shards is None:
             self._shards = sharding.ShardGroup(self._for_shards)
             self._shards.device = device
+            # If the run is never entered: a thread that is in gloo would abort Python's exit.
+            atexit.register(self._shards.close)
         return self._shards
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
@@ -281,6 +284,7 @@ class GroupSite:
             self._control = None
         if self._shards is not None:
             self._shards.close()
+            atexit.unregister(self._shards.close)
         if destroys:
             dist.destroy_process_group(self._for_shards)
             del self._for_shards
