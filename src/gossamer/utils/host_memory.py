@@ -46,7 +46,8 @@ def return_freed_memory() -> bool:
 
 
 def return_unused_memory() -> None:
-    """Make glibc return all freed memory to the system now, before a large allocation."""
+    """Return all freed memory to the system now, before a large allocation."""
+    _spare.clear()
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
 

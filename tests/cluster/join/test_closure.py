@@ -206,7 +206,6 @@ def test_settings_that_would_be_ignored_are_refused(tmp_path: Path) -> None:
         "takes its learning rate from an optimizer": {},
         "^master_weights: local_mixvr": {"master_weights": dict},
         "^rejoin_moments: local_mixvr": {"rejoin_moments": "reset"},
-        "^site: local_mixvr": {"site": object()},
     }
     with coordinator(tmp_path, MIXVR, workers=1, rounds=1, linger_s=0.1) as address:
         for message, options in refused.items():

@@ -88,7 +88,7 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     losses = [float(loss) for loss in re.findall(r"^loss (.*)$", told, re.MULTILINE)]
     rounds = RunFolder(tmp_path / "worker-000").events("round")
     assert [event["train_loss"] for event in rounds] == pytest.approx(losses, rel=1e-3)
-    assert rounds[-1]["totals"]["samples"] == 12 * 4
+    assert rounds[-1]["totals"]["samples"] == 12 * 4 * 8  # tokens
 
 
 @pytest.mark.processes

@@ -23,7 +23,7 @@ from gossamer.membership.spec import SharedSettings
 from gossamer.methods import LocalSGD
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.host_memory import returned_memory
+from gossamer.utils.host_memory import return_unused_memory, returned_memory
 from harnesses.coordinators import running
 
 PATIENCE_S = 60.0
@@ -122,11 +122,15 @@ def test_the_memory_of_a_message_goes_back_whatever_lies_behind_it() -> None:
     def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
+    return_unused_memory()
     before, size = resident_bytes(), 8 << 20
     blocks = [returned_memory(size).fill_(1) for _ in range(16)]
     assert resident_bytes() - before > 15 * size
     view = blocks[3].view(blocks[3].dtype)
     del blocks
     assert int(view.sum()) == size
+    assert resident_bytes() - before < 9 * size  # six are kept for the next messages
+    assert int(returned_memory(size).min()) == 1  # one of these
+    return_unused_memory()
     assert resident_bytes() - before < 3 * size
     assert returned_memory(100).shape == (100,)
