@@ -205,7 +205,8 @@ def main() -> None:
     parser.add_argument("--codec", default="none")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--once", action="store_true")
-    options = parser.parse_args(namespace=argparse.Namespace(workers=2))
+    options = parser.parse_args()
+    options.workers = 2
     torch.set_num_threads(1)
     for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # code is not counted
         importlib.import_module(module)

@@ -1,6 +1,6 @@
 """A Hugging Face Llama in a user's loop with each of the four systems; one worker is killed.
 
-    python tests/stress/four_systems.py [--methods gasloc decoupled_diloco]
+    python tests/stress/four_systems.py
 
 `gossamer launch` starts three programs with `gm.join`. Worker 1 kills itself with SIGKILL in its
 third round, and is started again. The others pause in their loops until it is back, as the run
