@@ -175,10 +175,11 @@ def _keep(line: socket.socket) -> dict[str, Any]:
 
     for handle in handles:
         os.close(handle)
-    with contextlib.suppress(BrokenPipeError):
+    threading.Thread(target=guard, daemon=True).start()
+    with contextlib.suppress(BrokenPipeError):  # killed already, and `guard` sees that
         line.sendall(f"{pid}\n".encode())
-        threading.Thread(target=guard, daemon=True).start()
-        _, status = os.waitpid(pid, 0)
+    _, status = os.waitpid(pid, 0)
+    with contextlib.suppress(BrokenPipeError):
         line.sendall(f"{status}\n".encode())
     os._exit(0)
 
