@@ -24,7 +24,7 @@ _SHORT_BYTES = 64 << 20  # more would hold up other calls
 
 
 class PartialCrc:
-    """What some pieces of a sequence of bytes add to its CRC-32. They are given in their order."""
+    """The partial CRC-32 of some pieces of a sequence of bytes, which are added in order."""
 
     def __init__(self) -> None:
         self._crc = 0

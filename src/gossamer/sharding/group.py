@@ -207,7 +207,7 @@ class ShardGroup:
                 self._send(line, rank)
             try:
                 result = self._run(line, plain)
-            except BaseException:
+            except BaseException:  # unread replies would be taken for those of the next call
                 self._replies(key, has_failed=True)
                 raise
             replies = self._replies(key, has_failed=False)
@@ -272,7 +272,7 @@ class ShardGroup:
             reply["result"] = None if isinstance(result, LocalShard) else result
         except _EXPECTED as error:
             reply["error"] = self._described(error)
-        except BaseException as error:
+        except BaseException as error:  # the first rank waits for a reply in any case
             reply = {"left": True, "error": self._described(error)}
             raise
         finally:
@@ -393,7 +393,7 @@ def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> No
             done.set_result(result)
         except _EXPECTED as error:
             done.set_exception(error)
-        except BaseException as error:
+        except BaseException as error:  # or the job would be polled for ever
             done.set_exception(error)
             raise
 
