@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import sys
 import threading
@@ -122,13 +123,14 @@ def test_the_memory_of_a_message_goes_back_whatever_lies_behind_it() -> None:
     def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
+    gc.collect()  # or blocks of earlier tests might be freed meanwhile
     return_unused_memory()
     before, size = resident_bytes(), 8 << 20
     blocks = [returned_memory(size).fill_(1) for _ in range(16)]
     assert resident_bytes() - before > 15 * size
     view = blocks[3].view(blocks[3].dtype)
     del blocks
-    assert int(view.sum()) == size
+    assert int(view.min()) == 1  # `sum` would copy it to int64, in memory that glibc may keep
     assert resident_bytes() - before < 9 * size  # six are kept for the next messages
     assert int(returned_memory(size).min()) == 1  # one of these
     return_unused_memory()
