@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from typing import Literal
 
 import grpc
 from grpc import aio
@@ -33,6 +34,7 @@ class Route:
     Attributes:
         name: in the peer's certificate.
         address: the peer's; None: not known yet.
+        path: how the peer is reached: by TCP, in a gRPC stream to one of the two, or by a relay.
         edition: of the peer's certificate; those before it are revoked.
         process_id: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
@@ -50,6 +52,7 @@ class Route:
         self._credentials = credentials
         self._limits = limits
         self.address: str | None = None
+        self.path: Literal["direct", "tunnel", "relayed"] = "direct"
         self.edition = 0
         self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
