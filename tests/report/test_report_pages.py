@@ -325,7 +325,7 @@ def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
         return {
             "workers": [{"worker": 0, **worker}, {"worker": 1, **worker}],
             "events": [lost] if rounds == 2 else [], "num_workers": 2, "num_rounds": 9,
-            "note": "", "phase": "running",
+            "note": "", "phase": "running", "pairs": [],
         }  # fmt: skip
 
     run = FollowedRun("host:1")

@@ -74,9 +74,8 @@ def report(
         gossamer report runs/demo-1 --pdf demo.pdf
     """
     from gossamer.report.chrome_trace import chrome_trace
-    from gossamer.report.records import read_records, table_rows
+    from gossamer.report.records import pairs_by_run, read_records
     from gossamer.report.run_folder import write_file
-    from gossamer.report.tables import comparison_table, stdout_console
     from gossamer.utils.files import SCHEMA_VERSION
 
     out, png = report_files(runs[0], out, png, plots=plots)
@@ -106,15 +105,32 @@ def report(
             written = []
     rows = [record.row for record in records]
     if json:
-        print_json({"schema_version": SCHEMA_VERSION, "rows": rows, "files": written})
+        runs_pairs = pairs_by_run(records).items()
+        pairs = [{"run": label, **pair._asdict()} for label, own in runs_pairs for pair in own]
+        print_json(
+            {"schema_version": SCHEMA_VERSION, "rows": rows, "pairs": pairs, "files": written}
+        )
         return
+    _print_tables(records)
+    if written:
+        print_note("written: " + ", ".join(written))
+
+
+def _print_tables(records: Sequence[Record]) -> None:
+    """Print the results of runs, their states, and the rates that their pairs achieved."""
+    from gossamer.report.pair_rates import rate_table
+    from gossamer.report.records import pairs_by_run, table_rows
+    from gossamer.report.tables import comparison_table, stdout_console
+
     console = stdout_console()
     console.print(comparison_table(table_rows(records)))
     for record in records:
         if record.state != "finished" and record.row.get("failure") is None:
             console.print(f"{record.label}: {record.state}")
-    if written:
-        print_note("written: " + ", ".join(written))
+    for label, pairs in pairs_by_run(records).items():
+        if (rates := rate_table(pairs)) is not None:
+            console.print()
+            console.print(rates._replace(title=f"{label}: {rates.title}").for_terminal())
 
 
 def _page(records: Sequence[Record], out: Path | None, runs: Sequence[Path]) -> dict[Path, str]:

@@ -40,6 +40,9 @@ T = TypeVar("T")
 def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = False) -> None:
     """Show the state of a run between machines: workers, what they wait for, recent events.
 
+    It also shows the rate that payload has recently achieved between each two processes, and which
+    pairs are relayed.
+
     Examples:
 
         gossamer status runs/cluster
@@ -53,12 +56,17 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
     from gossamer.cluster.net.certs import describe_peer
     from gossamer.report.cluster_view import worker_table
     from gossamer.report.event_lines import event_line
+    from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.tables import stdout_console
 
     console = stdout_console()
     for line in _headlines(answer):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
+    if (
+        rates := rate_table(pairs_of_status(answer), left_out=answer["pairs_left_out"])
+    ) is not None:
+        console.print("", rates.for_terminal(), "")
     syncers = sum(row["role"] == "syncer" for row in answer["workers"])
     name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
     for event in answer["events"]:

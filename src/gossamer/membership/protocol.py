@@ -21,6 +21,8 @@ PROTOCOL = 6  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
+PAIRS_REPORTED = 64  # with their rates, by one process
+PAIRS_SHOWN = 1024  # in a status: all those of 32 processes
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
@@ -251,6 +253,15 @@ class Figures(Message):
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
 
 
+class PairRate(Message):
+    """The path between two processes, and the rate that payload has recently achieved on it."""
+
+    source: Index
+    destination: Index  # which has measured it
+    bytes_per_s: Annotated[float, Field(ge=0)] | None  # while under way; None: too little was sent
+    path: Literal["direct", "tunnel", "relayed"]
+
+
 class Blame(Message):
     """Workers that keep an average from being completed, as one of its members sees it."""
 
@@ -273,6 +284,8 @@ class Standing(Figures):
     # Peers, each with the time for which repeated averages of this round have waited for nothing.
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
     blame: Blame | None = None  # in this round
+    pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
+    pairs_left_out: Index = 0
 
 
 class Report(Standing, FromProcess):
@@ -372,6 +385,8 @@ class Status(Message):
     workers: tuple[WorkerStatus, ...]
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
+    pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
+    pairs_left_out: Counter = 0  # see `membership.pair_selection`
 
 
 KINDS: dict[str, type[Message]] = {

@@ -25,6 +25,7 @@ from gossamer.membership.protocol import (
     JoinRequest,
     LeaveRequest,
     Mixing,
+    PairRate,
     Peer,
     Phase,
     Role,
@@ -91,6 +92,8 @@ class MemberRecord:
     blame: Blame | None = None
     mixing: Mixing | None = None  # as it reported when it finished
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
+    pairs: tuple[PairRate, ...] = ()  # see `Standing`
+    pairs_left_out: int = 0
 
     @property
     def alive(self) -> bool:

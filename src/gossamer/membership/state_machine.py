@@ -249,6 +249,8 @@ class Membership:
         record.repeats = report.repeats
         record.unreached = {peer: record.unreached.get(peer, now_s) for peer in report.unreached}
         record.figures = {name: getattr(report, name) for name in Figures.model_fields}
+        record.pairs = tuple(pair for pair in report.pairs if pair.destination == record.worker)
+        record.pairs_left_out = report.pairs_left_out
         if record.phase == "running":  # a joiner begins in the middle
             every_s = self.plan.report_every_s
             since_s = now_s - record.counted_s

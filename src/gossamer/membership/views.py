@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from gossamer.membership.eviction import cut_from
-from gossamer.membership.protocol import Event, LogState, Status, View, WorkerStatus
+from gossamer.membership.pair_selection import most_telling
+from gossamer.membership.protocol import PAIRS_SHOWN, Event, LogState, Status, View, WorkerStatus
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
@@ -161,6 +162,9 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
             and record.entry.donor is not None
         ):
             donors.setdefault(record.entry.donor, []).append(record.worker)
+    pairs = [pair for record in membership.seats for pair in record.pairs]
+    shown = most_telling(pairs, PAIRS_SHOWN)
+    unreported = sum(record.pairs_left_out for record in membership.seats)
     return Status(
         run_id=membership.run_id,
         phase=membership.phase,
@@ -185,6 +189,8 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
         ),
         events=tuple(events),
         failure=next((record.failure for record in membership.seats if record.failure), ""),
+        pairs=shown,
+        pairs_left_out=unreported + len(pairs) - len(shown),
     )
 
 

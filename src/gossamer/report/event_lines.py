@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from gossamer.utils.units import format_bytes, format_duration
+from gossamer.utils.units import format_bytes, format_duration, format_megabits
 
 IN_ORDER = ("drained", "stopped", "finished")
 """Causes of a "lost" event that are no failures."""
@@ -28,6 +28,8 @@ def event_line(
     Args:
         name: returns the name of a peer id; by default all are workers.
     """
+    if kind == "rates":
+        return _rates_line(fields["sources"])
     peer_id = fields.get("worker")
     line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))
     if line is not None:
@@ -78,3 +80,16 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "waiting" | "spoilt", {"message": message}:
             return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
     return None
+
+
+def _rates_line(sources: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the slowest rate at which a process receives, and its relayed peers."""
+    rates = {name: c["bytes"] / c["seconds"] for name, c in sources.items() if c["seconds"] > 0}
+    parts = []
+    if rates:
+        slowest = min(rates, key=rates.__getitem__)
+        others = f", the slowest of {len(rates)}" if len(rates) > 1 else ""
+        parts.append(f"{format_megabits(rates[slowest])} Mbit/s from {slowest}{others}")
+    if relayed := [name for name, cell in sources.items() if cell["path"] == "relayed"]:
+        parts.append(f"relayed: {relayed[0] if len(relayed) == 1 else f'{len(relayed)} peers'}")
+    return "rates: " + ("; ".join(parts) or "no payload measured")

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from gossamer.report.pair_rates import pairs_of_status
 from gossamer.report.records import Record
 
 
@@ -67,7 +68,9 @@ class FollowedRun:
             "failure": None,
         }
         state = answer["note"] or f"{answer['phase']}, round {done} of {answer['num_rounds']}"
-        return Record(self._address, Path(), row, {}, state, list(self._events))
+        return Record(
+            self._address, Path(), row, {}, state, list(self._events), pairs_of_status(answer)
+        )
 
     def _record_activity(self, workers: list[Mapping[str, Any]], time_s: float) -> None:
         """Record how long each worker has trained and was blocked since the last answer."""

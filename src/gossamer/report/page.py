@@ -21,13 +21,15 @@ from gossamer.report.figures import (
     loss_plots,
     timeline_plot,
 )
-from gossamer.report.records import Record, differing_settings, table_rows
+from gossamer.report.pair_rates import rate_table
+from gossamer.report.records import Record, differing_settings, pairs_by_run, table_rows
 from gossamer.report.tables import remarks, table_cells
 from gossamer.utils.files import to_json
 from gossamer.utils.shell import needs_extra
 from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
+_MATRIX_MAX = 32  # processes in a table of all their pairs
 _SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
 _PAUSE_MS = 2000  # between two updates of a live page
 
@@ -130,7 +132,7 @@ class Page:
         return hashlib.sha256(json.dumps(names).encode()).hexdigest()[:16]
 
     def _results(self) -> str:
-        """Return the table of results with the states and faults of the runs, as HTML."""
+        """Return the table of results with the states, faults and rates of the runs, as HTML."""
         rows = table_rows(self.records)
         headings, body = table_cells(rows)
         faults = [
@@ -139,12 +141,18 @@ class Page:
             for event in record.faults()
         ]
         more = len(faults) - _FAULTS_SHOWN
+        rates = {
+            label: table
+            for label, pairs in pairs_by_run(self.records).items()
+            if (table := rate_table(pairs, matrix_max=_MATRIX_MAX)) is not None
+        }
         return _rendered(
             "results.html",
             states={r.label: r.state for r in self.records if r.state != "finished"},
             headings=[heading.replace("-\n", "").replace("\n", " ") for heading in headings],
             body=body,
             remarks=remarks(rows),
+            rates=rates,
             faults=faults[:_FAULTS_SHOWN] + ([f"and {more} more"] if more > 0 else []),
         )
 

@@ -15,8 +15,9 @@ from gossamer.report.comparison import Comparison, is_comparison
 from gossamer.report.event_lines import IN_ORDER
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
+from gossamer.report.pair_rates import Pair, pairs_of_events
 from gossamer.report.run_folder import RunFolder
-from gossamer.report.worker_folders import worker_folders, worker_row, worker_settings
+from gossamer.report.worker_folders import syncer_rates, worker_folders, worker_row, worker_settings
 from gossamer.utils.checkpoint_folders import is_locked
 
 Event = Mapping[str, Any]
@@ -89,6 +90,7 @@ class Record:
         settings: by dotted key.
         state: "finished", "running", "stopped after round 7", or how it has failed.
         events: of its `metrics.jsonl`.
+        pairs: the rates that its processes achieved; of a worker those to it and to the syncers.
     """
 
     label: str
@@ -97,6 +99,7 @@ class Record:
     settings: Mapping[str, Any]
     state: str
     events: Sequence[Event]
+    pairs: Sequence[Pair] = ()
 
     @property
     def folder(self) -> RunFolder:
@@ -261,6 +264,16 @@ def table_rows(records: Sequence[Record]) -> list[dict[str, Any]]:
     )
 
 
+def pairs_by_run(records: Sequence[Record]) -> dict[str, list[Pair]]:
+    """Return the pairs of each run that has some, by label; the workers of a run count as one."""
+    found: dict[str, dict[Pair, None]] = {}
+    for record in records:
+        run_id = record.of("start")[-1].get("run_id") if "worker" in record.row else None
+        label = record.label if run_id is None else f"run {run_id[:8]}"
+        found.setdefault(label, {}).update(dict.fromkeys(record.pairs))
+    return {label: list(pairs) for label, pairs in found.items() if pairs}
+
+
 def differing_settings(records: Sequence[Record]) -> dict[str, list[Any]]:
     """Return the settings that are not the same for all: {key: one value a run}."""
     keys = {key: None for record in records for key in record.settings}
@@ -292,7 +305,8 @@ def _run_record(run: RunFolder, label: str | None = None) -> Record:
     else:
         row, state = row_so_far(settings, events), _state(run.path, events)
     name = label or str(settings["method.name"])
-    return Record(name, run.path, {"label": name, **row}, settings, state, events)
+    pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
+    return Record(name, run.path, {"label": name, **row}, settings, state, events, pairs)
 
 
 def _state(path: Path, events: Sequence[Event]) -> str:
@@ -308,4 +322,6 @@ def _worker_record(folder: Path) -> Record:
     run = RunFolder(folder)
     row, events = worker_row(folder), run.events()
     state = "finished" if events[-1]["kind"] == "end" else _state(folder, events)
-    return Record(row["label"], folder, row, worker_settings(folder), state, events)
+    rates = [event for event in events if event["kind"] == "rates"]
+    pairs = pairs_of_events([*rates, *syncer_rates(folder, events)])
+    return Record(row["label"], folder, row, worker_settings(folder), state, events, pairs)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from gossamer.recipe.loading import flat
 from gossamer.report.run_folder import RunFolder, read_json_object
-from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
+from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 
 
 def worker_folders(folder: Path) -> list[Path]:
@@ -38,6 +39,14 @@ def worker_row(folder: Path) -> dict[str, Any]:
         "samples": totals.get("samples"),
         "failed_transfers": totals.get("failed_transfers"),
     }
+
+
+def syncer_rates(folder: Path, events: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the last "rates" events of the finished syncers beside a worker with these events."""
+    run_id = [event for event in events if event["kind"] == "start"][-1].get("run_id")
+    paths = sorted(folder.resolve().parent.glob(f"{SYNCER_GLOB}/{SUMMARY}"))
+    summaries = [read_json_object(path) for path in paths]
+    return [s["rates"] for s in summaries if s.get("run_id") == run_id and s.get("rates")]
 
 
 def worker_settings(folder: Path) -> dict[str, Any]:

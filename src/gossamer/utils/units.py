@@ -154,6 +154,12 @@ def format_bytes(num_bytes: float) -> str:
     return _scaled(num_bytes, "B")
 
 
+def format_megabits(bytes_per_s: float) -> str:
+    """Return a rate as a number of Mbit/s, with three digits or as a whole number."""
+    value = 8e-6 * bytes_per_s
+    return f"{value:.0f}" if value >= 100 else f"{value:.3g}" if value >= 0.1 else f"{value:.3f}"
+
+
 def format_count(count: float) -> str:
     """Return a count such as "1.5B" or "875k"."""
     count = _three_digits(count)

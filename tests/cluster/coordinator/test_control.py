@@ -96,7 +96,7 @@ def test_what_is_not_as_it_must_be_is_refused(fields: dict[str, Any], fault: str
 @pytest.mark.parametrize("field", sorted(Report.model_fields))
 def test_no_field_takes_just_anything(field: str) -> None:
     for nonsense in ([], {}, [[]], "x" * 4000):
-        if nonsense == [] and field in ("unreached", "sent_to", "in_vain_s"):
+        if nonsense == [] and field in ("unreached", "sent_to", "in_vain_s", "pairs"):
             continue  # none
         with pytest.raises(MalformedMessage):
             decode(changed(REPORT, **{field: nonsense}), Report)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.fetcher import _Pool
 from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed, PayloadNotFinite, RunFailed
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
@@ -280,3 +282,25 @@ async def test_a_rank_that_has_left_ends_the_worker() -> None:
             await site.transport.send(1, TAG, payload).delivered()
         with pytest.raises(RunFailed, match="a process of this site has ended"):
             await site.copier.watch()
+
+
+async def test_a_site_measures_how_long_its_ranks_fetched_and_not_when_it_learnt_so(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    update = SitePath._update
+    all_fetched_s: list[float] = []
+
+    def late(self: SitePath, number: int, parts: list[dict[str, Any]]) -> None:
+        if all(part and part["is_over"] for part in parts):
+            all_fetched_s.append(time.monotonic())
+            time.sleep(0.2)
+            update(self, number, parts)
+
+    monkeypatch.setattr(SitePath, "_update", late)
+    async with workers(2, 3) as (sender, receiver):
+        payload = sender.vector()
+        began_s = time.monotonic()
+        await passed(sender, receiver, payload)
+        achieved = receiver.transport.routes[0].achieved
+        assert achieved.num_bytes == VALUES.nbytes
+        assert 0 < achieved.seconds <= all_fetched_s[0] - began_s

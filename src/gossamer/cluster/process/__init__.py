@@ -3,6 +3,7 @@
 - `base`: what both share: the transport, the connection to the coordinator, start and end.
 - `worker`, `syncer`: checkpoints, reports and results of each role.
 - `trainer`: training in a thread, outside the event loop.
+- `rate_log`: the rates achieved from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.
 
 May import `runtime`, the layers below it, and all of `cluster` except `join`.

@@ -22,6 +22,7 @@ from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import Job, StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.storage.checkpoint import Checkpoints
@@ -83,6 +84,7 @@ class Process(Participant):
     _entered: Entry  # the coordinator's newest decision on how it gets its state
     progress: ProcessProgress
     _transport: GrpcTransport
+    _rates: RateLog  # of that transport
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
@@ -214,6 +216,7 @@ class Process(Participant):
             asyncio.create_task(self._warn_of_expiry(), name="expiry"),
             asyncio.create_task(self._copier.watch(), name="copies"),
             asyncio.create_task(self._watch_own_work(), name="own work"),
+            asyncio.create_task(self._log_rates(), name="rates"),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -222,6 +225,7 @@ class Process(Participant):
             state = main.result()
             if state is None:
                 raise self._too_late()
+            self._rates.emit(always=True)
             summary = await self._in_thread("writing its results", self._finish, state)
             await self._report_finished(summary.get("failure") or "")
             return summary
@@ -333,6 +337,8 @@ class Process(Participant):
             ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
             warn=self._warn,
         )
+        name = f"{self.role} {self.index}"
+        self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
         self._peers = Peers(
             self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})
         )
@@ -518,6 +524,13 @@ class Process(Participant):
                     f"{work.reason}; check its disk and its device. The calls that its threads "
                     f"are in were printed to stderr"
                 )
+
+    async def _log_rates(self) -> None:
+        """Emit the rates from this process's peers now and then, while it takes part."""
+        while True:
+            await asyncio.sleep(self._report_every_s)
+            if self._in_method:
+                self._rates.emit_if_due(asyncio.get_running_loop().time())
 
     async def _warn_of_expiry(self) -> None:
         """Warn when this process's certificate or the authority's is about to expire."""

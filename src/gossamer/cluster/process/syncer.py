@@ -136,6 +136,7 @@ class SyncerProcess(Process):
                 progress=progress.counter,
                 busy=progress.busy_with(),
                 bytes_sent=progress.ledger.total(),
+                **self._rates.for_report(),
             )
             await self._send(standing)
 
@@ -254,6 +255,7 @@ class SyncerProcess(Process):
             "method": self.job.method.name,
             "merges": max(self._checkpoints.numbers(), default=0),
             "digest": _digest(state),
+            "rates": self._rates.newest,  # it keeps no journal
             **self.totals(),
         }
         assert self.root is not None

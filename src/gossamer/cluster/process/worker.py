@@ -254,6 +254,7 @@ class WorkerProcess(Process, Worker):
                 bytes_sent=progress.ledger.total(),
                 hidden_s=progress.hidden_s(),
                 sent_to=progress.last_sent_to[:PEERS_SHOWN],
+                **self._rates.for_report(),
             )
             await self._send(standing)
 

@@ -14,7 +14,13 @@ from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.errors import UnknownVersion
 from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 
-KEPT = ("joined", "lost", "warning", "out_of_sync")  # events that are copied to the journal
+KEPT = (
+    "joined",
+    "lost",
+    "warning",
+    "out_of_sync",
+    "rates",
+)  # events that the journal copies
 
 
 class Journal:

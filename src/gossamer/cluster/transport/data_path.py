@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -65,6 +66,7 @@ class Arrival:
         payload: which is being filled.
         is_over: set when it is complete or has failed.
         is_outdated: returns whether the state is old, because the ranks are busy with other work.
+        lasted_s: returns how long the ranks have fetched, as their end may be learnt much later.
     """
 
     manifest: Manifest
@@ -72,6 +74,13 @@ class Arrival:
     fetch: Fetching
     is_over: asyncio.Event
     is_outdated: Callable[[], bool] = lambda: False
+    lasted_s: Callable[[], float] | None = None
+    _began_at: float = field(default_factory=time.monotonic)
+
+    def period(self) -> tuple[float, float]:
+        """Return from when to when the bytes that are counted so far were under way."""
+        until = time.monotonic() if self.lasted_s is None else self._began_at + self.lasted_s()
+        return self._began_at, until
 
 
 class DataPath:

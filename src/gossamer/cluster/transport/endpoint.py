@@ -244,6 +244,11 @@ class GrpcTransport(Transport, Mail):
         return tuple(worker for worker, since in self._silent_since.items() if since <= until)
 
     @property
+    def routes(self) -> list[Route]:
+        """Return the routes to all known peers, by peer id."""
+        return [self._peers[worker] for worker in sorted(self._peers)]
+
+    @property
     def data_address(self) -> str | None:
         """Return where peers fetch this process's payloads; None until it has lent one."""
         port = self._data_path.ends.port

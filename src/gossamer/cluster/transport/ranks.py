@@ -25,6 +25,20 @@ from gossamer.utils.host_memory import returned_memory
 
 
 @dataclass(eq=False)
+class _Stopwatch:
+    """The duration of a fetch."""
+
+    _began_at: float = field(default_factory=time.monotonic)
+    _ended_at: float | None = None
+
+    def stop(self) -> None:
+        self._ended_at = time.monotonic()
+
+    def seconds(self) -> float:
+        return (self._ended_at or time.monotonic()) - self._began_at
+
+
+@dataclass(eq=False)
 class Rank:
     """One rank's state, in `ShardGroup.kept`.
 
@@ -40,6 +54,7 @@ class Rank:
     is_beside_first: bool
     rate: float | None
     fetches: dict[int, Fetch] = field(default_factory=dict)  # by number
+    stopwatches: dict[int, _Stopwatch] = field(default_factory=dict)  # of those
 
     def open_port(self, peer_host: str) -> DataPort:
         """Return the data port. Raises `OSError`.
@@ -107,7 +122,10 @@ def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) ->
     except (OSError, RuntimeError) as error:
         raise MemoryError(str(error)) from None
     checked = dtype if message["is_checked"] else None
-    own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked)
+    stopwatch = rank.stopwatches[number] = _Stopwatch()
+    own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked, stopwatch.stop)
+    if own.is_over:  # no part of the payload is this rank's
+        stopwatch.stop()
     fetcher.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), message["peer"])
     return LocalShard(placement, local)
 
@@ -130,20 +148,27 @@ def poll(
     for number in numbers:
         if number in rank.fetches:
             rank.fetches.pop(number).cancel()
+            del rank.stopwatches[number]
     limiters = rank.ends.up, rank.ends.down
     if rank.rate is not None:
         for limiter, count in zip(limiters, sharers, strict=True):
             limiter.rate = rank.rate / (count or group.size)
     return {
-        "fetches": {str(number): _state_of(each) for number, each in rank.fetches.items()},
+        "fetches": {str(number): _state_of(rank, number) for number in rank.fetches},
         "is_busy": [limiter.is_busy(time.monotonic()) for limiter in limiters],
     }
 
 
-def _state_of(fetch: Fetch) -> dict[str, Any]:
+def _state_of(rank: Rank, number: int) -> dict[str, Any]:
+    fetch = rank.fetches[number]
     is_over = fetch.is_over  # first: once it is set, the rest is final
     error = None if fetch.error is None else [fetch.error.reason.value, str(fetch.error)]
-    return {"is_over": is_over, "moved_bytes": fetch.moved_bytes, "error": error}
+    return {
+        "is_over": is_over,
+        "moved_bytes": fetch.moved_bytes,
+        "lasted_s": rank.stopwatches[number].seconds(),
+        "error": error,
+    }
 
 
 @on_ranks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -34,8 +35,10 @@ from gossamer.cluster.transport.sender import (
     Counters,
     error_of,
 )
+from gossamer.cluster.transport.throughput import MEASURED_BYTES_LEAST
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
+    EAGER_BYTES,
     NO_PROCESS_ID,
     ORDINARY,
     Header,
@@ -59,6 +62,11 @@ _RETRIED = (Reason.TRUNCATED, Reason.UNREACHABLE)  # a broken connection looks l
 
 Context = aio.ServicerContext[bytes, bytes]
 Box = Inbox | LetterInbox
+
+
+def _is_measured(header: Header) -> bool:
+    """Return whether the time that a payload takes says something about its link."""
+    return not header.goes_first and header.num_bytes >= MEASURED_BYTES_LEAST
 
 
 class _Stream:
@@ -245,7 +253,10 @@ class Receiver:
         route.answers()  # connects, so that the answer is known if this transfer stalls
         watchdog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
         try:
-            await (self._fetch if attempt.is_lent else self._fill)(entry, context, watchdog)
+            if attempt.is_lent:
+                await self._fetch(entry, context, watchdog)
+            else:
+                await self._fill(entry, context, watchdog, was_held=patience_s > 0)
             while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
                 watchdog.feed()
         finally:
@@ -274,7 +285,7 @@ class Receiver:
     async def _fetch(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
         """Read the manifest, have the payload fetched, and report progress to the sender."""
         arrival = await self._arrival(entry, context, watchdog)
-        meter = self.route_to(entry.header.sender).received
+        route = self.route_to(entry.header.sender)
         loop = asyncio.get_running_loop()
         period_s = min(_PROGRESS_S, self.limits.keepalive / 8)
         wait_s = min(_FIRST_LOOK_S, period_s)
@@ -288,7 +299,9 @@ class Receiver:
             if (more := arrival.fetch.moved_bytes - entry.received) > 0:
                 entry.received += more
                 self.counters.bytes_received += more
-                meter.add(more, loop.time())
+                route.received.add(more, loop.time())
+                if _is_measured(entry.header):
+                    route.achieved.add(more, *arrival.period())
             if is_over:
                 break
             if more > 0 or arrival.is_outdated():
@@ -328,17 +341,26 @@ class Receiver:
             entry.payload = entry.arrival.payload
         return entry.arrival
 
-    async def _fill(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
-        """Read chunks into the payload's memory, and report progress to the sender."""
+    async def _fill(
+        self, entry: IncomingMessage, context: Context, watchdog: Watchdog, *, was_held: bool
+    ) -> None:
+        """Read chunks into the payload's memory, and report progress to the sender.
+
+        Args:
+            was_held: the message has waited for room, while its first chunks arrived.
+        """
         assert entry.payload is not None
         raw = raw_bytes(entry.payload)
         memory = raw.numpy()
         loop = asyncio.get_running_loop()
         reported_at = float("-inf")
         reported_bytes = 0
+        route = self.route_to(entry.header.sender)
+        measured_from = EAGER_BYTES if was_held else 0
+        since = time.monotonic()
         meters = [self._connections.setdefault(context.peer(), Meter())]
         if not entry.header.goes_first:
-            meters.append(self.route_to(entry.header.sender).received)
+            meters.append(route.received)
         while entry.received < entry.header.num_bytes:
             chunk = await context.read()
             if not isinstance(chunk, bytes):
@@ -347,6 +369,10 @@ class Receiver:
                 )
             if chunk != WAITS:
                 await self._put(entry, raw, memory, chunk)
+            now = time.monotonic()
+            if chunk != WAITS and entry.received > measured_from and _is_measured(entry.header):
+                route.achieved.add(len(chunk), since, now)
+            since = now
             watchdog.feed()
             for meter in meters:
                 meter.add(len(chunk), loop.time())

@@ -21,6 +21,7 @@ from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import host_name
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
+from gossamer.cluster.transport.throughput import Throughput
 from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
@@ -42,6 +43,7 @@ class Route:
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: limit the messages in flight, by whether they are control messages.
         sent, received: payload that the peer has confirmed, and that has come from it.
+        achieved: the rate of the payload from it.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class Route:
         self._connects_until = 0.0  # the control connection, for the first time
         self.sent = Meter()
         self.received = Meter()
+        self.achieved = Throughput()
         self._channels: dict[bool, aio.Channel] = {}
 
     def channel(self, control: bool) -> aio.Channel | None:

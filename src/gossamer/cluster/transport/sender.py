@@ -23,6 +23,7 @@ from gossamer.cluster.transport.pieces import pack_manifest
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
+    EAGER_BYTES,
     NO_PROCESS_ID,
     Header,
     Reason,
@@ -48,7 +49,6 @@ _PACED_PIECE_S = 0.01  # the duration of a piece on a rate-limited link
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
 
 _PERMANENT = ("ssl_error_ssl", "certificate", "verification")
-_EAGER_BYTES = 1 << 20  # of one message
 
 RPC_ERRORS = (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError)
 """The errors that gRPC raises for a stream that has ended."""
@@ -440,7 +440,7 @@ class Sending:
 
     def _borrow(self) -> int:
         """Reserve bytes to send before the receiver's "go"; `_give_back` releases them."""
-        self._borrowed = min(_EAGER_BYTES, self._route.eager_bytes)
+        self._borrowed = min(EAGER_BYTES, self._route.eager_bytes)
         self._route.eager_bytes -= self._borrowed
         return self._borrowed
 

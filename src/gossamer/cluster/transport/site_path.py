@@ -47,6 +47,7 @@ class _SiteFetch:
 
     cancel: Callable[[], None]
     moved_bytes: int = 0
+    lasted_s: float = 0.0
     error: Refused | None = None
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -157,7 +158,9 @@ class SitePath(DataPath):
             raise
         self._fetches[number] = fetch
         self._poll_soon()
-        return Arrival(manifest, payload, fetch, fetch.is_over, self._is_outdated)
+        return Arrival(
+            manifest, payload, fetch, fetch.is_over, self._is_outdated, lambda: fetch.lasted_s
+        )
 
     def _end_fetch(self, number: int) -> None:
         if self._fetches.pop(number, None) is not None:
@@ -262,6 +265,7 @@ class SitePath(DataPath):
             return
         fetch = self._fetches[number]
         fetch.moved_bytes = sum(part["moved_bytes"] for part in parts)
+        fetch.lasted_s = max(part["lasted_s"] for part in parts)
         errors = [part["error"] for part in parts if part["error"] is not None]
         if errors:
             reason, text = errors[0]

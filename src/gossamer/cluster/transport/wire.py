@@ -35,6 +35,7 @@ from gossamer.utils.host_memory import returned_memory
 
 PROTOCOL_VERSION = 5
 HEADER_BYTES_MAX = 4096
+EAGER_BYTES = 1 << 20  # of one message, that may be sent before the receiver asks for them
 CHUNK_BYTES_MAX = 1 << 20
 CONTROL_BYTES_MAX = 1 << 16  # larger control messages go with the payload
 REASON_BYTES_MAX = 512

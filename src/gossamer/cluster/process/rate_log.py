@@ -1,0 +1,80 @@
+"""The rates at which a process receives from its peers: for its reports, and as events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.route import Route
+from gossamer.membership.pair_selection import most_telling
+from gossamer.membership.protocol import PAIRS_REPORTED, PairRate
+
+_PAUSE_LEAST_S, _PAUSE_MAX_S = 5.0, 900.0
+_PAUSE_SHARE = 0.25  # of the time so far: all pairs of a run in each round would fill its log
+
+
+class RateLog:
+    """Makes the "rates" events of a process, which have its sums since it began.
+
+    Args:
+        name: of this process, such as "worker 0".
+        emit: called with the fields of each event.
+
+    Attributes:
+        newest: the fields of the last event; None before the first.
+    """
+
+    def __init__(
+        self, transport: GrpcTransport, name: str, emit: Callable[[dict[str, Any]], None]
+    ) -> None:
+        self._transport = transport
+        self._name = name
+        self._emit = emit
+        self._began_s: float | None = None
+        self._due_s = float("-inf")
+        self.newest: dict[str, Any] | None = None
+
+    def _routes(self) -> list[Route]:
+        """Return the routes of which there is something to say."""
+        return [r for r in self._transport.routes if r.achieved.seconds or r.path != "direct"]
+
+    def for_report(self) -> dict[str, Any]:
+        """Return the fields of a `Standing` about pairs."""
+        own = self._transport.worker
+        pairs = [
+            PairRate(
+                source=route.worker,
+                destination=own,
+                bytes_per_s=route.achieved.recent_rate,
+                path=route.path,
+            )
+            for route in self._routes()
+        ]
+        shown = most_telling(pairs, PAIRS_REPORTED)
+        return {"pairs": shown, "pairs_left_out": len(pairs) - len(shown)}
+
+    def emit_if_due(self, now_s: float) -> None:
+        """Emit an event if there is news, less often the longer the process has run."""
+        if now_s >= self._due_s and self.emit():
+            self._began_s = now_s if self._began_s is None else self._began_s
+            pause_s = _PAUSE_SHARE * (now_s - self._began_s)
+            self._due_s = now_s + min(max(pause_s, _PAUSE_LEAST_S), _PAUSE_MAX_S)
+
+    def emit(self, *, always: bool = False) -> bool:
+        """Emit an event if there is news, or `always` if there is a pair; return whether it did."""
+        sources = {
+            route.name.replace("-", " "): {
+                "bytes": route.achieved.num_bytes,
+                "seconds": route.achieved.seconds,
+                "path": route.path,
+            }
+            for route in self._routes()
+        }
+        is_known = self.newest is not None and sources == self.newest["sources"]
+        if not sources or (is_known and not always):
+            return False
+        process = self._transport.process_id.hex()[:8]
+        self.newest = {"destination": self._name, "process": process, "sources": sources}
+        self._emit(self.newest)
+        return True
