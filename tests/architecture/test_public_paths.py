@@ -86,7 +86,7 @@ def test_a_public_path_leads_to_its_object(path: str, home: str) -> None:
 
 @pytest.mark.parametrize(
     ("package", "home"),
-    [("network", "links"), ("faults", "settings")],
+    [("network", "settings"), ("faults", "settings")],
 )
 def test_a_module_that_became_a_package_offers_its_settings(package: str, home: str) -> None:
     offered = importlib.import_module(f"gossamer.sim.{package}")

@@ -44,6 +44,9 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "network.latency": ("1ms", MODELLED),
     "network.workers": ([{"worker": 0, "upload": "1Gbit/s"}], MODELLED),
     "network.pairs": ([{"source": 0, "destination": 1, "latency": "1ms"}], MODELLED),
+    "network.outbound_only": ([1, 2], MODELLED),
+    "network.relay": ({"worker": 0}, MODELLED),
+    "network.connections": (8, MODELLED),
     "network.failure_probability": (0.1, SIMULATED),
     "network.failure_unit": ("step", SIMULATED),
     "network.corruption_probability": (0.1, SIMULATED),
@@ -99,6 +102,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "run.tape": (False, REAL),
 }
 NEEDS = {
+    "network.relay": "network.outbound_only",
     "network.failure_unit": "network.failure_probability",
     "timing.stall_time": "timing.stall_probability",
     "faults.mean_outage": "faults.outage_rate",

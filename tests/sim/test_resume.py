@@ -91,6 +91,12 @@ def test_a_run_that_is_stopped_at_every_boundary(method, tmp_path):
     assert_same(stopped_again_and_again(partial(run, method), tmp_path), undisturbed(method))
 
 
+def test_a_run_through_a_relay_that_is_stopped_at_every_boundary(tmp_path):
+    far = {"connections": 4, "outbound_only": [1, 2, 4], "relay": {"worker": 0}}
+    relayed = partial(run, METHODS[3], network=Network(**{**NETWORK.model_dump(), **far}))
+    assert_same(stopped_again_and_again(relayed, tmp_path), relayed())
+
+
 def test_a_stop_before_the_start_saves_the_first_boundary(tmp_path):
     stop = StopFlag()
     stop.request()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import read_network
-from gossamer.sim.network.links import Network, PairLink, WorkerLink
+from gossamer.sim.network.settings import Limit, Network, PairLink, RelayLink, WorkerLink
 from gossamer.utils.units import parse_rate, units_needed
 
 Matrix = Sequence[Sequence[float]]
@@ -68,34 +68,49 @@ def _rate(given: object) -> float:
         raise ConfigError(f"network: {error}, or a file that ends in .toml") from None
 
 
-def network_of_pairs(rates: Matrix, latencies: Matrix | None = None) -> Network:
+def network_of_pairs(
+    rates: Matrix,
+    latencies: Matrix | None = None,
+    *,
+    startups: Matrix | None = None,
+    limits: Sequence[Sequence[Limit | None]] | None = None,
+    relayed: Collection[tuple[int, int]] = (),
+    relay: int = 0,
+) -> Network:
     """Return the network in which each pair, when it has the links for itself, has these values.
 
     A site sends and receives as fast as it does with its best partner, whatever the number of
-    partners; so much can be known from pairs.
+    partners; so much can be known from pairs. The relay's site has also carried both directions of
+    each relayed pair at once.
 
     Args:
-        rates: bytes per second from row to column.
+        rates: bytes per second from row to column, while data flow in both directions.
         latencies: seconds one way; None: none.
+        startups: seconds; see `PairLink.startup`.
+        limits: what limits each rate.
+        relayed: the (source, destination) pairs that pass the relay.
+        relay: the site at which it stands.
     """
     sites = range(len(rates))
     upload = [max(rates[i][j] for j in sites if j != i) for i in sites]
     download = [max(rates[i][j] for i in sites if j != i) for j in sites]
+    for i, j in relayed:
+        carried = rates[i][j] + (rates[j][i] if (j, i) in relayed else 0.0)
+        upload[relay] = max(upload[relay], carried)
+        download[relay] = max(download[relay], carried)
+
+    def path(i: int, j: int) -> PairLink:
+        known = {"latency": latencies, "startup": startups, "limit": limits}
+        values: dict[str, Any] = {key: rows[i][j] for key, rows in known.items() if rows}
+        if (i, j) in relayed:
+            values["relayed"] = True
+        return PairLink(source=i, destination=j, bandwidth=rates[i][j], both_ways=False, **values)
+
     return Network(
         bandwidth=max(upload),
         workers=tuple(WorkerLink(worker=i, upload=upload[i], download=download[i]) for i in sites),
-        pairs=tuple(
-            PairLink(
-                source=i,
-                destination=j,
-                bandwidth=rates[i][j],
-                both_ways=False,
-                latency=None if latencies is None else latencies[i][j],
-            )
-            for i in sites
-            for j in sites
-            if i != j
-        ),
+        pairs=tuple(path(i, j) for i in sites for j in sites if i != j),
+        relay=RelayLink(worker=relay) if relayed else None,
     )
 
 

@@ -114,6 +114,8 @@ def unsimulated(recipe: Recipe) -> str | None:
         for key, needed in _NEEDS.items()
         if key in given and needed not in given
     ]
+    if "network.relay" in given and not recipe.network.relayed_pairs():
+        parts.append("network.relay (without network.outbound_only)")
     method = recipe.method
     if "faults.rejoin_moments" in given and (method.moments_are_shared or method.makes_own_steps):
         parts.append(f"faults.rejoin_moments (workers of {method.name} have none of their own)")

@@ -276,6 +276,7 @@ class RunState:
         if self.num_workers > 1:
             pairs = [(a, (a + 1) % self.num_workers) for a in range(self.num_workers)]
             pairs += [pair for link in network.pairs for pair in link.directions()]
+            pairs += network.relayed_pairs()
             transfer_s = max(self.network.estimate_ns(a, b, model_bytes) for a, b in pairs) / 1e9
         if self.syncers:
             transfer_s *= max(1.0, len(self.workers) / len(self.syncers))

@@ -321,7 +321,7 @@ def _header(
             "numerics": numerics,
             "method": settings.method.identity(),
             "train": training.identity(),
-            "network": settings.network.model_dump(mode="json"),
+            "network": settings.network.identity(),
             "timing": settings.timing.model_dump(mode="json"),
             "faults": settings.faults.identity(),
             "layout": engine.layout.fingerprint(),

@@ -306,7 +306,7 @@ def test_links_are_never_overloaded_and_every_byte_is_carried(
 
     def checked_plan() -> None:
         plan()
-        capacity = bench.network._capacity
+        capacity = bench.network._paths.capacity
         loads = [0] * len(capacity)
         for flow in bench.network._active:
             for link in flow.links:
@@ -348,6 +348,7 @@ def test_the_order_of_starting_within_an_instant_does_not_matter(
     _NETWORK,
     st.one_of(st.integers(0, 6 * NS_PER_S), st.integers(0, 60).map(lambda i: i * NS_PER_S // 10)),
     st.booleans(),
+    st.booleans(),
 )
 @settings(max_examples=60)
 def test_a_snapshot_at_any_instant_continues_exactly(
@@ -355,7 +356,10 @@ def test_a_snapshot_at_any_instant_continues_exactly(
     network: dict[str, Any],
     saved_ns: int,
     with_outages: bool,
+    is_far: bool,
 ) -> None:
+    if is_far:
+        network = {**network, "latency": "300ms", "connections": 1, "outbound_only": [2, 3, 4]}
     faults = Faults(
         outages=[{"worker": 1, "start": 1, "duration": 2}] if with_outages else (),
         outage_rate=200.0 * with_outages,
@@ -420,6 +424,128 @@ def _shown(
     log: list[tuple[int, int, int, CommError | None]],
 ) -> list[tuple[int, int, int, str]]:
     return [(src, dst, ns, repr(error)) for src, dst, ns, error in log]
+
+
+# ----------------------------------------------------------------------------------------- relay
+
+
+def test_only_two_workers_that_accept_no_connection_are_relayed() -> None:
+    relay = {"upload": "0.25MB/s", "download": "0.5MB/s", "latency": "30ms"}
+    workers = [{"worker": 2, "latency": "50ms"}]
+    network = {"latency": "10ms", "workers": workers, "outbound_only": [1, 2], "relay": relay}
+    for pair, arrives_s in {(1, 2): 4 + 0.03 + 0.05, (0, 1): 1.01, (2, 0): 1.05}.items():
+        bench = Bench(3, **network)
+        bench.start(*pair, MB)
+        assert bench.run() == {pair: arrives_s}
+
+
+def test_all_relayed_transfers_share_the_link_of_the_relay() -> None:
+    bench = Bench(4, outbound_only=[0, 1, 2, 3])  # a relay with a link like theirs
+    for src, dst, size in ((0, 1, MB), (1, 0, MB), (2, 3, MB), (3, 2, 2 * MB)):
+        bench.start(src, dst, size)
+    assert bench.run() == {(0, 1): 4.0, (1, 0): 4.0, (2, 3): 4.0, (3, 2): 5.0}
+
+
+def test_a_relay_at_a_site_takes_from_both_directions_of_its_link() -> None:
+    bench = Bench(5, outbound_only=[1, 2], relay={"worker": 0})
+    for pair in ((1, 2), (0, 3), (4, 0)):
+        bench.start(*pair, MB)
+    assert bench.run() == {(1, 2): 2.0, (0, 3): 2.0, (4, 0): 2.0}
+
+
+@pytest.mark.parametrize(("limit", "seconds"), [(None, 8.0), ("rate", 8.0), ("loss", 4.0)])
+def test_a_leg_is_shared_unless_its_connections_limit_it(limit: str | None, seconds: float) -> None:
+    leg = {"source": 1, "destination": 0, "bandwidth": "0.25MB/s", "limit": limit}
+    bench = Bench(3, outbound_only=[1, 2], relay={"worker": 0}, pairs=[leg])
+    bench.start(1, 2, MB)
+    bench.start(1, 0, MB)
+    assert bench.run() == {(1, 2): seconds, (1, 0): seconds}
+
+
+@pytest.mark.parametrize(("relayed", "seconds"), [(True, 2.3), (None, 1.2), (False, 2.3)])
+def test_the_values_of_a_pair_apply_to_the_path_that_they_describe(
+    relayed: bool | None, seconds: float
+) -> None:
+    pair = {"source": 0, "destination": 1, "bandwidth": "0.5MB/s", "latency": "300ms"}
+    bench = Bench(2, latency="100ms", outbound_only=[0, 1], pairs=[{**pair, "relayed": relayed}])
+    assert bench.network.settings.relayed_pairs() == ([] if relayed is False else [(0, 1), (1, 0)])
+    bench.start(0, 1, MB)
+    assert bench.run() == {(0, 1): seconds}
+
+
+def test_an_outage_of_the_relays_site_stops_relayed_transfers() -> None:
+    faults = Faults(outages=[{"worker": 0, "start": 0.5, "duration": 2}])
+    bench = Bench(4, faults, outbound_only=[1, 2], relay={"worker": 0})
+    bench.start(1, 2, MB)
+    bench.start(2, 3, MB)
+    assert bench.run() == {(1, 2): 3.0, (2, 3): 1.0}
+
+
+@pytest.mark.parametrize(
+    ("network", "words"),
+    [
+        ({"outbound_only": [1, 3]}, "outbound_only: worker 3 is not in this run"),
+        ({"relay": {"worker": 3}}, "relay: worker 3 is not in this run"),
+        ({"relay": {"worker": 0, "latency": 0}}, "leave out one of worker and latency"),
+        ({"relay": {"worker": 1}, "outbound_only": [1, 2]}, "a relay has to accept connections"),
+        (
+            {"relay": {"worker": 1}, "pairs": [{"source": 0, "destination": 1, "relayed": True}]},
+            "stands at one of its ends",
+        ),
+    ],
+)
+def test_an_impossible_relay_is_refused(network: dict[str, Any], words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        Bench(3, **network)
+
+
+# -------------------------------------------------------------------------------------- distance
+
+FAR = [{"source": 0, "destination": 1, "latency": "100ms", "startup": "1s"}]
+
+
+@pytest.mark.parametrize(
+    ("size", "tag", "lost_s"),
+    [
+        (2 * MB, TAG, 1.0),
+        (2 * MB, TAG._replace(phase=1), 0.2),  # its request alone
+        (14_600, TAG, 0.0),  # the initial window
+        (8 * 14_600, TAG, 0.4),  # windows of 1, 2 and 4, and the rest follows at once
+        (8 * 14_600, TAG._replace(phase=1), 0.0),
+    ],
+)
+def test_a_transfer_loses_the_startup_that_its_size_needs(
+    size: int, tag: Tag, lost_s: float
+) -> None:
+    bench = Bench(2, pairs=FAR)
+    bench.start(0, 1, size, tag)
+    assert bench.run() == {(0, 1): pytest.approx(lost_s + size / MB + 0.1)}
+
+
+def test_transfers_on_one_path_start_up_together_and_again_after_a_pause() -> None:
+    bench = Bench(3, pairs=FAR)
+    bench.start(0, 1, 2 * MB)
+    bench.start(0, 2, MB)  # has the link meanwhile
+    bench.at(0.5, bench.start, 0, 1, 2 * MB)
+    bench.at(0.5, bench.network.start, Flow(0, 1, 0, TAG, bench._done, CONTROL))
+    bench.at(10, bench.start, 0, 1, 2 * MB)
+    bench.run()
+    assert [ns / NS_PER_S for _, _, ns, _ in bench.log] == [0.6, 1.0, 5.1, 5.1, 13.1]
+
+
+def test_connections_bring_their_windows_and_slow_start() -> None:
+    window = 4 << 20
+    bench = Bench(2, bandwidth="10Gbit/s", latency="100ms", connections=2)
+    bench.start(0, 1, 100 * window)
+    trips = 1 + (math.log2(window / 14_600) - 1) + 100 / 2
+    assert bench.run() == {(0, 1): pytest.approx(0.2 * trips + 0.1)}
+
+
+def test_what_was_measured_replaces_what_is_known_of_tcp() -> None:
+    pairs = [{**FAR[0], "bandwidth": "100MB/s", "limit": "window"}]
+    bench = Bench(2, bandwidth="10Gbit/s", connections=1, pairs=pairs)
+    bench.start(0, 1, 200 * MB)
+    assert bench.run() == {(0, 1): 3.1}
 
 
 # ------------------------------------------------------------------------- outages and keepalive

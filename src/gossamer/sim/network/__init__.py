@@ -1,11 +1,13 @@
 """The simulated network.
 
-`links` has the recipe's `[network]` section and models transfers, with `flow` and `sharing`.
+`settings` has the recipe's `[network]` section. `paths` turns it into the way of each pair, with
+the costs of distance in `tcp`, and `links` models transfers on these, with `flow` and `sharing`.
 `messages` and `letters` deliver payloads over it, and `transport` is one process's endpoint.
 
 May import the rest of `sim` and the layers below it.
 """
 
-from gossamer.sim.network.links import Network, PairLink, SimNetwork, WorkerLink
+from gossamer.sim.network.links import SimNetwork
+from gossamer.sim.network.settings import Network, PairLink, RelayLink, WorkerLink
 
-__all__ = ["Network", "PairLink", "SimNetwork", "WorkerLink"]
+__all__ = ["Network", "PairLink", "RelayLink", "SimNetwork", "WorkerLink"]

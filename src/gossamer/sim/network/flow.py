@@ -60,6 +60,11 @@ class Flow:
     error: CommError | None = field(default=None, init=False)
     links: tuple[int, ...] = field(default=(), init=False)  # indices of those that it uses
 
+    @property
+    def is_held_back(self) -> bool:
+        """Return whether an active flow waits for its path's startup, which ends at `due_ns`."""
+        return self.rate == 0 and self.stalled_ns < 0 <= self.due_ns
+
     def order(self) -> tuple[int, int, int, Tag, int]:
         """Return a sort key that depends on the flow's content, not on the order of listing."""
         return (self.src, self.dst, self.started_ns, self.tag, self.num_bytes)

@@ -1,8 +1,8 @@
 """The simulated network: links that concurrent transfers share by max-min fairness.
 
 Every worker has a full-duplex link: an upload and a download capacity. A pair of workers can have
-a narrower path, and latency. Whenever a transfer starts or ends, or a link goes down or comes
-back, all rates are planned anew, once per instant of virtual time.
+a narrower path, latency, and a relay between them (`paths`). Whenever a transfer starts or ends, or
+a link goes down or comes back, all rates are planned anew, once per instant of virtual time.
 
 All arithmetic is in integers: time in nanoseconds, rates in millionths of a byte per second, and
 what is left of a transfer in units of rate times time. So results are exact, do not depend on the
@@ -16,162 +16,22 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable
-from typing import Literal, Self
-
-from pydantic import Field, model_validator
 
 from gossamer.errors import (
     CommError,
-    ConfigError,
     InvariantViolated,
     LinkFailed,
     PayloadCorrupt,
     check,
 )
-from gossamer.membership.spec import KEEPALIVE_S
-from gossamer.settings import Settings
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.faults.schedule import FaultPlan, happens
-from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S, WORK_PER_BYTE, Flow, FlowState
+from gossamer.sim.network.flow import WORK_PER_BYTE, Flow, FlowState
+from gossamer.sim.network.paths import SimPaths
+from gossamer.sim.network.settings import FailureUnit, Network, PairLink, WorkerLink
 from gossamer.sim.network.sharing import max_min_rates
-from gossamer.utils.units import Duration, Rate
 
-__all__ = ["Flow", "Network", "PairLink", "SimNetwork", "WorkerLink"]
-
-_BANDWIDTH_MIN = 0.125  # bytes per second; below, shares of it would be rounded to nothing
-_BANDWIDTH_MAX = 1e12  # keeps rates within 64 bits
-
-# ---------------------------------------------------------------------------------------- settings
-
-
-def _rate_field(description: str) -> float | None:
-    value: float | None = Field(
-        default=None, ge=_BANDWIDTH_MIN, le=_BANDWIDTH_MAX, description=description
-    )
-    return value
-
-
-class WorkerLink(Settings):
-    """One worker's link, where it differs from the rest."""
-
-    worker: int = Field(ge=0, description="index of the worker")
-    bandwidth: Rate | None = _rate_field("rate in each direction; left out: `network.bandwidth`")
-    upload: Rate | None = _rate_field("rate at which the worker sends; left out: its `bandwidth`")
-    download: Rate | None = _rate_field(
-        "rate at which the worker receives; left out: its `bandwidth`"
-    )
-    latency: Duration | None = Field(
-        default=None,
-        ge=0,
-        description="one-way latency; between two workers the larger one applies; left out: "
-        "`network.latency`",
-    )
-
-
-class PairLink(Settings):
-    """The path between two workers, where it differs from their links."""
-
-    source: int = Field(ge=0, description="index of the sending worker", examples=[0])
-    destination: int = Field(ge=0, description="index of the receiving worker", examples=[1])
-    bandwidth: Rate | None = _rate_field(
-        "rate of this path; the links of both workers limit it, too; left out: no other limit"
-    )
-    latency: Duration | None = Field(
-        default=None,
-        ge=0,
-        description="one-way latency of this path; left out: that of the workers' links",
-    )
-    both_ways: bool = Field(default=True, description="also applies from destination to source")
-
-    def directions(self) -> list[tuple[int, int]]:
-        """The (source, destination) pairs that it applies to."""
-        there = (self.source, self.destination)
-        return [there, there[::-1]] if self.both_ways else [there]
-
-
-FailureUnit = Literal["worker", "step", "transfer", "collective"]
-
-
-class Network(Settings):
-    """The simulated links: bandwidth, latency, and the probability of a failure."""
-
-    bandwidth: Rate = Field(
-        default=12.5e6,
-        validate_default=False,
-        ge=_BANDWIDTH_MIN,
-        le=_BANDWIDTH_MAX,
-        description="rate of each worker's link, in each direction",
-    )
-    upload: Rate | None = _rate_field("rate at which each worker sends; left out: `bandwidth`")
-    download: Rate | None = _rate_field("rate at which each worker receives; left out: `bandwidth`")
-    latency: Duration = Field(default=0.0, ge=0, description="one-way latency between two workers")
-    workers: tuple[WorkerLink, ...] = Field(
-        default=(), description="links of single workers that differ from the rest"
-    )
-    pairs: tuple[PairLink, ...] = Field(
-        default=(), description="paths between two workers with a rate or latency of their own"
-    )
-    failure_probability: float = Field(
-        default=0.0, ge=0, lt=1, description="probability that a `failure_unit` fails"
-    )
-    failure_unit: FailureUnit = Field(
-        default="worker",
-        description='what fails together: "worker": the link of one worker for a whole '
-        'collective; "step": a step of a collective; "transfer": a single transfer; '
-        '"collective": a whole collective',
-    )
-    corruption_probability: float = Field(
-        default=0.0,
-        ge=0,
-        lt=1,
-        description="probability that the data of a transfer arrives damaged",
-    )
-    deadline: Duration | None = Field(
-        default=None,
-        gt=0,
-        description="time after which an awaited message counts as lost, unless the transfers of "
-        "its average still move; an average that all adopt waits for late workers; left "
-        "out: computed from the network, the model and the step time",
-    )
-    keepalive: Duration = Field(
-        default=KEEPALIVE_S,
-        gt=0,
-        description="time after which a transfer without progress has failed, and a connection "
-        "to the coordinator without an answer is lost; real connections get twice as long, and "
-        "transfers up to four times while their peer answers",
-    )
-
-    @model_validator(mode="after")
-    def _check(self) -> Self:
-        workers = [link.worker for link in self.workers]
-        for worker in workers:
-            if workers.count(worker) > 1:
-                raise ValueError(f"workers: worker {worker} is given more than once")
-        pairs = [pair for link in self.pairs for pair in link.directions()]
-        for source, destination in pairs:
-            if source == destination:
-                raise ValueError(f"pairs: worker {source} has no link to itself")
-            if pairs.count((source, destination)) > 1:
-                raise ValueError(
-                    f"pairs: the path {source} -> {destination} is given more than once "
-                    f"(both_ways covers both directions)"
-                )
-        return self
-
-    def validate_for(self, num_workers: int) -> None:
-        """Raise `ConfigError` where an override names a worker that the run does not have."""
-        named = [("workers", link.worker) for link in self.workers]
-        for link in self.pairs:
-            named += [("pairs", link.source), ("pairs", link.destination)]
-        for section, worker in named:
-            if worker >= num_workers:
-                raise ConfigError(
-                    f"network.{section}: worker {worker} is not in this run, which has "
-                    f"{num_workers} workers (0 to {num_workers - 1})"
-                )
-
-
-# ----------------------------------------------------------------------------------------- network
+__all__ = ["FailureUnit", "Flow", "Network", "PairLink", "SimNetwork", "WorkerLink"]
 
 
 class SimNetwork:
@@ -202,30 +62,12 @@ class SimNetwork:
         settings.validate_for(num_workers)
         self.settings = settings
         self._loop = loop
-        self._num_workers = num_workers
         self._faults = faults
         self._seed = seed
         self._keepalive_ns = max(1, to_ns(settings.keepalive))
         self._is_lossy = settings.failure_probability > 0 or settings.corruption_probability > 0
-        self._capacity, self._pair_link = _capacities(settings, num_workers)
-        self._worker_latency_ns = [to_ns(settings.latency)] * num_workers
-        for worker_link in settings.workers:
-            if worker_link.latency is not None:
-                self._worker_latency_ns[worker_link.worker] = to_ns(worker_link.latency)
-        self._pair_latency_ns = {
-            pair: to_ns(link.latency)
-            for link in settings.pairs
-            if link.latency is not None
-            for pair in link.directions()
-        }
-        given = [pair for link in settings.pairs for pair in link.directions()]
-        self._colocated: dict[tuple[int, int], int] = {}  # the path of each such pair
-        for first, second in colocated:
-            for pair in ((first, second), (second, first)):
-                if pair not in given:
-                    self._colocated[pair] = len(self._capacity)
-                    self._pair_latency_ns[pair] = 0
-                    self._capacity.append(round(_BANDWIDTH_MAX * RATE_PER_BYTE_PER_S))
+        self._paths = SimPaths(settings, num_workers, colocated)
+        self._on_path: dict[tuple[int, int], set[Flow]] = {}  # payloads, where paths have a startup
         self._active: dict[Flow, None] = {}
         self._arrivals: dict[int, list[Flow]] = {}  # by time
         self._arrival_times: list[int] = []  # a heap
@@ -243,21 +85,18 @@ class SimNetwork:
 
     def latency_ns(self, src: int, dst: int) -> int:
         """One-way latency from `src` to `dst`."""
-        own = self._pair_latency_ns.get((src, dst))
-        if own is not None:
-            return own
-        return max(self._worker_latency_ns[src], self._worker_latency_ns[dst])
+        return self._paths[src, dst].latency_ns
 
     def estimate_ns(self, src: int, dst: int, num_bytes: int) -> int:
         """Time of a transfer that shares its links with nobody, latency included."""
-        rate = min(self._capacity[link] for link in self._links_of(src, dst))
-        return -(-num_bytes * WORK_PER_BYTE // rate) + self.latency_ns(src, dst)
+        path = self._paths[src, dst]
+        moving_ns = -(-num_bytes * WORK_PER_BYTE // path.rate)
+        return path.wait_ns(num_bytes, after_pause=True) + moving_ns + path.latency_ns
 
     def is_up(self, first: int, second: int) -> bool:
         """Return whether bytes can move between two workers now, both ways."""
         now_ns = self._loop.time_ns()
-        up = self._faults.link_up
-        return up(first, second, now_ns) and up(second, first, now_ns)
+        return self._path_is_up(first, second, now_ns) and self._path_is_up(second, first, now_ns)
 
     def bytes_moved(self, peer_id: int) -> int:
         """Return the bytes that have moved to or from a peer."""
@@ -280,6 +119,7 @@ class SimNetwork:
         flow.state = FlowState.ACTIVE
         flow.started_ns = flow.updated_ns = self._loop.time_ns()
         flow.remaining = flow.num_bytes * WORK_PER_BYTE
+        self._hold_back(flow)
         self._join(flow)
         self._request_plan()
 
@@ -308,21 +148,35 @@ class SimNetwork:
     # ---------------------------------------------------------------------------------- planning
 
     def _join(self, flow: Flow) -> None:
-        flow.links = self._links_of(flow.src, flow.dst)
+        path = self._paths[flow.src, flow.dst]
+        flow.links = path.links
         self._active[flow] = None
+        if path.startup_ns and not flow.traffic.goes_first:
+            self._on_path.setdefault((flow.src, flow.dst), set()).add(flow)
 
     def _leave(self, flow: Flow) -> None:
         del self._active[flow]
+        if self._on_path:
+            self._on_path.get((flow.src, flow.dst), set()).discard(flow)
         moved = flow.bytes_moved(self._loop.time_ns())
         self._bytes_of_ended[flow.src] += moved
         self._bytes_of_ended[flow.dst] += moved
 
-    def _links_of(self, src: int, dst: int) -> tuple[int, ...]:
-        if (src, dst) in self._colocated:
-            return (self._colocated[src, dst],)
-        ends = (src, self._num_workers + dst)
-        pair = self._pair_link.get((src, dst)) if self._pair_link else None
-        return ends if pair is None else (*ends, pair)
+    def _hold_back(self, flow: Flow) -> None:
+        """Let a new flow wait for the startup of its path.
+
+        A path has not paused while other payloads are on it, nor between the phases and segments
+        of a collective. So no state is needed beside the flows, which snapshots hold.
+        """
+        path = self._paths[flow.src, flow.dst]
+        if not path.startup_ns or flow.traffic.goes_first:
+            return
+        others = self._on_path.get((flow.src, flow.dst), set())
+        follows = bool(others) or flow.tag.phase > 0 or flow.tag.segment > 0
+        own_ns = flow.started_ns + path.wait_ns(flow.num_bytes, after_pause=not follows)
+        begins_ns = max([own_ns, *(other.due_ns for other in others if other.is_held_back)])
+        if begins_ns > flow.started_ns:
+            flow.due_ns = begins_ns
 
     def _request_plan(self) -> None:
         """Plan once at the end of this instant, whatever else happens in it."""
@@ -337,13 +191,15 @@ class SimNetwork:
         moving: list[Flow] = []
         may_be_down = self._faults.has_link_faults
         for flow in list(self._active):
+            if flow.is_held_back:
+                continue
             if may_be_down and not self._is_up(flow, now_ns):
                 self._set_rate(flow, 0, now_ns)
             elif flow.remaining == 0:
                 self._end(flow, None)
             else:
                 moving.append(flow)
-        rates = max_min_rates([flow.links for flow in moving], self._capacity)
+        rates = max_min_rates([flow.links for flow in moving], self._paths.capacity)
         for flow, rate in zip(moving, rates, strict=True):
             if flow.rate != rate or flow.due_ns < 0:
                 self._set_rate(flow, rate, now_ns)
@@ -371,8 +227,14 @@ class SimNetwork:
     def _is_up(self, flow: Flow, now_ns: int) -> bool:
         pair = (flow.src, flow.dst)
         if pair not in self._link_up:
-            self._link_up[pair] = self._faults.link_up(*pair, now_ns)
+            self._link_up[pair] = self._path_is_up(*pair, now_ns)
         return self._link_up[pair]
+
+    def _path_is_up(self, src: int, dst: int, now_ns: int) -> bool:
+        up = self._faults.link_up
+        via = self._paths[src, dst].via
+        legs_are_up = via is None or (up(src, via, now_ns) and up(via, dst, now_ns))
+        return legs_are_up and up(src, dst, now_ns)
 
     def _arm(self) -> None:
         """Set the one timer to whatever comes next: an end, an arrival, a link's change."""
@@ -397,7 +259,10 @@ class SimNetwork:
         now_ns = self._loop.time_ns()
         if self._next_due_ns is not None and now_ns >= self._next_due_ns:
             for flow in [flow for flow in self._active if 0 <= flow.due_ns <= now_ns]:
-                self._end(flow, self._stall_error(flow))
+                if flow.is_held_back:
+                    flow.due_ns = -1
+                else:
+                    self._end(flow, self._stall_error(flow))
             self._request_plan()
         if self._links_change_ns is not None and now_ns >= self._links_change_ns:
             self._request_plan()
@@ -439,7 +304,7 @@ class SimNetwork:
         flows.append(flow)
 
     def _draw_error(self, flow: Flow) -> CommError | None:
-        if (flow.src, flow.dst) in self._colocated:
+        if self._paths[flow.src, flow.dst].is_local:
             return None
         settings = self.settings
         tag = flow.tag
@@ -473,28 +338,3 @@ def _failure_keys(unit: FailureUnit, flow: Flow) -> list[tuple[int | str, ...]]:
     if unit == "collective":
         return [collective]
     return [(flow.src, flow.dst, *collective, tag.phase, tag.part, tag.epoch)]
-
-
-def _capacities(
-    settings: Network, num_workers: int
-) -> tuple[list[int], dict[tuple[int, int], int]]:
-    """Capacity per link (uploads, downloads, narrow paths), and which pair has which path."""
-
-    def capacity(*choices: float | None) -> int:
-        bytes_per_s = next(choice for choice in choices if choice is not None)
-        return round(bytes_per_s * RATE_PER_BYTE_PER_S)
-
-    common = settings.bandwidth
-    uploads = [capacity(settings.upload, common)] * num_workers
-    downloads = [capacity(settings.download, common)] * num_workers
-    for own in settings.workers:
-        uploads[own.worker] = capacity(own.upload, own.bandwidth, settings.upload, common)
-        downloads[own.worker] = capacity(own.download, own.bandwidth, settings.download, common)
-    capacities = uploads + downloads
-    pair_link = {}
-    for link in settings.pairs:
-        if link.bandwidth is not None:
-            for pair in link.directions():
-                pair_link[pair] = len(capacities)
-                capacities.append(capacity(link.bandwidth))
-    return capacities, pair_link

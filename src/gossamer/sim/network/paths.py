@@ -1,0 +1,151 @@
+"""The path of each pair of workers: the links that it uses, its latency and its startup.
+
+A direct path uses its source's upload, its destination's download, and perhaps a narrower link of
+its own. A relayed path is two such legs, to the relay and from it, which a transfer uses at the
+same time: the relay passes bytes on as they come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from gossamer.sim.clock import to_ns
+from gossamer.sim.network import tcp
+from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
+from gossamer.sim.network.settings import BANDWIDTH_MAX, Network, PairLink, RelayLink, WorkerLink
+
+REQUESTED_ABOVE_BYTES = 1 << 20
+"""The size above which a real payload waits for its receiver's request."""
+
+Pair = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class SimPath:
+    """The way from one worker to another.
+
+    Args:
+        links: indices into `SimPaths.capacity`.
+        rate: that of the narrowest of them.
+        latency_ns: one way.
+        startup_ns: see `PairLink.startup`.
+        via: the worker at whose site it is relayed; None: it passes no such site.
+        is_local: both ends are on one host.
+    """
+
+    links: tuple[int, ...]
+    rate: int
+    latency_ns: int = 0
+    startup_ns: int = 0
+    via: int | None = None
+    is_local: bool = False
+
+    def wait_ns(self, num_bytes: int, *, after_pause: bool) -> int:
+        """Return the part of the startup that a payload of this size loses."""
+        round_trip_ns = 2 * self.latency_ns
+        if num_bytes > REQUESTED_ABOVE_BYTES:
+            return self.startup_ns if after_pause else min(self.startup_ns, round_trip_ns)
+        trips = tcp.slow_start_trips(num_bytes) if after_pause else 0
+        return min(self.startup_ns, round(trips * round_trip_ns))
+
+
+class SimPaths(dict[Pair, SimPath]):
+    """The paths by (source, destination); each is worked out when it is first asked for.
+
+    Args:
+        num_workers: syncers included.
+        colocated: see `SimNetwork`.
+
+    Attributes:
+        capacity: of each link: uploads, downloads, and then those of single paths.
+    """
+
+    def __init__(self, settings: Network, num_workers: int, colocated: Iterable[Pair] = ()) -> None:
+        self._connections = settings.connections
+        self._given = {pair: link for link in settings.pairs for pair in link.directions()}
+        self._local = {pair for ends in colocated for pair in (ends, ends[::-1])} - {*self._given}
+        self._relayed = set(settings.relayed_pairs())
+        relay = settings.relay or RelayLink()
+        self._via = relay.worker
+        own = {link.worker: link for link in settings.workers}
+        ends: list[WorkerLink | RelayLink] = [
+            own.get(worker) or WorkerLink(worker=worker) for worker in range(num_workers)
+        ]
+        ends.append(relay)  # its own link, which is unused where it stands at a site
+        self._relay = num_workers if relay.worker is None else relay.worker
+        common = settings.bandwidth
+        uploads = [_first(end.upload, end.bandwidth, settings.upload, common) for end in ends]
+        downloads = [_first(end.download, end.bandwidth, settings.download, common) for end in ends]
+        self.capacity = [round(rate * RATE_PER_BYTE_PER_S) for rate in uploads + downloads]
+        self._latencies_ns = [to_ns(_first(end.latency, settings.latency)) for end in ends]
+        self._narrow = {
+            pair: self._new_link(link.bandwidth)
+            for pair, link in self._given.items()
+            if link.bandwidth is not None
+        }
+
+    def __missing__(self, pair: Pair) -> SimPath:
+        self[pair] = path = self._local_path() if pair in self._local else self._remote_path(pair)
+        return path
+
+    def _local_path(self) -> SimPath:
+        link = self._new_link(BANDWIDTH_MAX)
+        return SimPath((link,), self.capacity[link], is_local=True)
+
+    def _remote_path(self, pair: Pair) -> SimPath:
+        given = self._given.get(pair)
+        via = None
+        if pair in self._relayed:
+            given = given if given is not None and given.relayed else None
+            links, latency_ns = self._through_relay(pair, given)
+            via = self._via
+        else:
+            links, latency_ns = self._leg(pair)
+        round_trip_s = 2 * latency_ns / 1e9
+        has_tcp = self._connections is not None and latency_ns > 0
+        if has_tcp and (given is None or given.limit is None):  # a measured rate includes it
+            windows = tcp.window_rate(self._connections or 1, round_trip_s)
+            links.append(self._new_link(min(windows, BANDWIDTH_MAX)))
+        rate = min(self.capacity[link] for link in links)
+        startup_s = tcp.startup_s(rate / RATE_PER_BYTE_PER_S, round_trip_s) if has_tcp else 0.0
+        if given is not None and given.startup is not None:
+            startup_s = given.startup
+        return SimPath(tuple(links), rate, latency_ns, to_ns(startup_s), via)
+
+    def _leg(self, pair: Pair) -> tuple[list[int], int]:
+        """Return the links and the latency of the direct way."""
+        src, dst = pair
+        links = [src, len(self._latencies_ns) + dst]
+        if pair in self._narrow:
+            links.append(self._narrow[pair])
+        given = self._given.get(pair)
+        if given is not None and given.latency is not None:
+            return links, to_ns(given.latency)
+        return links, max(self._latencies_ns[src], self._latencies_ns[dst])
+
+    def _through_relay(self, pair: Pair, given: PairLink | None) -> tuple[list[int], int]:
+        """Return the links and the latency of both legs, with what is `given` for the whole."""
+        links = list[int]()
+        latency_ns = 0
+        for leg in ((pair[0], self._relay), (self._relay, pair[1])):
+            used, leg_ns = self._leg(leg)
+            own = self._given.get(leg)
+            if own is not None and own.bandwidth is not None and own.is_limited_by_tcp:
+                # Relayed bytes have connections of their own, and take nothing from the leg's.
+                used[-1] = self._new_link(own.bandwidth)
+            links += used
+            latency_ns += leg_ns
+        if given is not None and given.bandwidth is not None:
+            links.append(self._narrow[pair])
+        if given is not None and given.latency is not None:
+            latency_ns = to_ns(given.latency)
+        return links, latency_ns
+
+    def _new_link(self, bytes_per_s: float) -> int:
+        self.capacity.append(round(bytes_per_s * RATE_PER_BYTE_PER_S))
+        return len(self.capacity) - 1
+
+
+def _first(*choices: float | None) -> float:
+    return next(choice for choice in choices if choice is not None)
