@@ -6,23 +6,31 @@
         hosts.restore(2)
 
 Each host has its own link to a hub, shaped both ways; the hub is a host too (`hosts.hub`).
+`distant_hosts` gives the same hosts with a long round trip between any two, and lost packets.
 """
 
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import shutil
+import struct
 import subprocess
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+
+from gossamer.testing import delay_line
 
 NETWORK = "10.77.0"
 HUB_ADDRESS = f"{NETWORK}.254"
 
 _numbers = itertools.count()  # of networks of this process, which may have several at a time
 NOBODY = "02:00:00:00:00:00"  # an Ethernet address that no host has
+_TUNSETIFF, _TAP_WITHOUT_PREFIX = 0x400454CA, 0x1002  # from <linux/if_tun.h>
+_QUEUE_BYTES_LEAST = 1 << 16
 
 
 def missing() -> str | None:
@@ -113,6 +121,68 @@ def shaped_hosts(num_hosts: int, *, mbit: float, mtu: int = 9000) -> Iterator[Ho
     finally:
         for name in [*(hosts.name(host) for host in range(num_hosts)), hub]:
             subprocess.run(["ip", "netns", "del", name], capture_output=True, check=False)
+
+
+@contextmanager
+def distant_hosts(
+    num_hosts: int,
+    *,
+    mbit: float,
+    round_trip_s: float,
+    loss: float = 0.0,
+    mtu: int = 9000,
+    congestion: str = "cubic",
+) -> Iterator[Hosts]:
+    """Yield hosts as `shaped_hosts` does, of which any two, and the hub, are far apart.
+
+    A link's queue holds the bytes of one round trip. All packets pass through one Python process
+    (`delay_line`), which takes about half a core for 20,000 of them in a second.
+
+    Args:
+        loss: the probability that a packet is lost.
+        congestion: TCP's congestion control on all hosts.
+    """
+    hosts = Hosts(f"g{os.getpid()}n{next(_numbers)}")
+    rate = mbit * 1e6 / 8
+    queue_bytes = max(round(rate * round_trip_s), _QUEUE_BYTES_LEAST)
+    addresses = {hosts.name(host): hosts.address(host) for host in range(num_hosts)}
+    with ExitStack() as stack:
+        devices = []
+        for index, (name, address) in enumerate({**addresses, hosts.hub_name: HUB_ADDRESS}.items()):
+            _ip("netns", "add", name)
+            stack.callback(_ip, "netns", "del", name)
+            tap = f"{hosts.prefix}t{index}"
+            devices.append(_open_tap(tap))
+            stack.callback(os.close, devices[-1])
+            _ip("link", "set", tap, "netns", name, "name", "eth0")
+            _ip("-n", name, "link", "set", "lo", "up")
+            _ip("-n", name, "addr", "add", f"{address}/24", "dev", "eth0")
+            _ip("-n", name, "link", "set", "eth0", "mtu", str(mtu), "txqueuelen", "10000", "up")
+            # By route, as a namespace's default must be among those that the machine allows to all.
+            route = [f"{NETWORK}.0/24", "dev", "eth0", "congctl", congestion]
+            _ip("-n", name, "route", "replace", *route)
+            burst = str(max(round(rate * 0.0025), 2 * mtu))
+            shape = ["rate", f"{mbit}mbit", "burst", burst, "limit", str(queue_bytes)]
+            _tc(name, "qdisc", "add", "dev", "eth0", "root", "tbf", *shape)
+        link = {"rate": rate, "queue_s": queue_bytes / rate, "delay_s": round_trip_s / 2}
+        command = [sys.executable, "-I", delay_line.__file__, json.dumps([devices, link, loss])]
+        switch = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=devices)
+        stack.enter_context(switch)
+        stack.callback(switch.kill)  # a forked process may hold its input open
+        yield hosts
+
+
+def _open_tap(name: str) -> int:
+    """Make a TAP device that lasts until the returned descriptor is closed."""
+    import fcntl  # which Windows lacks
+
+    device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    try:
+        fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITHOUT_PREFIX))
+    except OSError:
+        os.close(device)
+        raise
+    return device
 
 
 def _plug_in(hosts: Hosts, hub: str, host: int, mbit: float, mtu: int) -> None:
