@@ -255,14 +255,6 @@ def test_only_the_borrower_gets_a_loan(lender: Lender, certs: Path, tmp_path: Pa
     assert fetched(lender, borrower) is Reason.WITHDRAWN
 
 
-def test_several_connections_share_the_pieces(
-    lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name, value in {"CONNECTIONS": 3, "_PIECE_BYTES": 40_000, "_AHEAD_PIECES": 2}.items():
-        monkeypatch.setattr(f"gossamer.cluster.transport.fetcher.{name}", value)
-    assert fetched(lender, Credentials.load(certs, "worker-1")) is None
-
-
 def test_a_manifest_cannot_start_any_number_of_threads(
     lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,7 @@ from gossamer.cluster.transport.pieces import (
 )
 from gossamer.cluster.transport.wire import ID_BYTES
 
-_CONNECTIONS_LEAST = 1024  # each rank of each peer may have one
+_CONNECTIONS_LEAST = 1024  # each rank of each peer may have one, and more on a long path
 _ACCEPT_S = 0.5  # not every system wakes a thread whose listening socket is shut down
 _END_S = 2.0
 
@@ -91,6 +91,11 @@ class Lender:
         """End a loan. Its memory may be written to at once: no block that is read later counts."""
         self._loans.pop(token, None)
 
+    def connections(self) -> list[Connection]:
+        """Return the open connections."""
+        with self._lock:
+            return list(self._threads)
+
     def close(self) -> None:
         """End all loans, connections and threads."""
         self._loans.clear()
@@ -150,11 +155,11 @@ class Lender:
             if loan is None or not loan.is_for(caller) or end > len(loan.memory):
                 connection.write(BLOCK_START.pack(0))
                 return
+            connection.write(BLOCK_START.pack(count))  # before any wait: it shows the round trip
             now = time.monotonic()
             if (wait_s := self._limiter.send(count, now) - now) > 0:
                 self._closed.wait(wait_s)
             block = loan.memory[start : start + count]
-            connection.write(BLOCK_START.pack(count))
             connection.write(block)
             checksum = xxh3_64_intdigest(block)
             has_lasted = token in self._loans  # only now has the last byte been read

@@ -1,0 +1,164 @@
+"""The rules for the connections of one path: how many there are, and how far each asks ahead.
+
+One TCP connection moves a window in each round trip, and the kernel's buffers and lost packets
+limit that window. So a long path may need many. Only a trial tells such a path from one whose line
+is full: the count is multiplied for as long as the rate follows. Nothing here has a clock or a
+thread, or asks the kernel, which does not see the whole of a path through a tunnel.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+CONNECTIONS_MAX = 64  # of one path
+SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time are 6 Gbit/s
+
+_STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
+_GAIN_LEAST = 1.25  # a smaller rise of the rate may be noise
+_FOLLOWS = 0.7  # of its former rate is left to each connection while the line is not yet full
+_RESERVE = 2.0  # times the connections that just fill the line: queues lengthen the round trip
+_WARM_ROUND_TRIPS = 6  # TCP's slow start, which is not measured
+_SAMPLE_ROUND_TRIPS = 4
+_SAMPLE_S_LEAST = 0.25
+_SAMPLE_BYTES_LEAST = 1 << 17
+_REVIEW_LEAST, _REVIEW_MAX = 16, 256  # samples between two searches
+
+_AHEAD_ROUND_TRIPS = 4
+_AHEAD_S_LEAST = 0.1  # a busy process may not read for so long
+
+
+@dataclass(frozen=True, slots=True)
+class PathState:
+    """What has been measured of the path from one data port.
+
+    Args:
+        connections: that it uses at present.
+        is_settled: no other count is being tried.
+        round_trip_s: the shortest so far.
+        rate: of the last sample, in bytes per second; None before the first.
+        connection_rate: the most that each connection has carried, in the last search.
+    """
+
+    connections: int
+    is_settled: bool
+    round_trip_s: float
+    rate: float | None
+    connection_rate: float | None
+
+
+class Growth:
+    """The search for the number of connections that fills a path. It goes on across payloads.
+
+    Attributes:
+        count: of the connections to use now.
+        round_trip_s: the shortest so far; infinite before the first.
+    """
+
+    def __init__(self) -> None:
+        self.count = 1
+        self.round_trip_s = math.inf
+        self._rate: float | None = None
+        self._levels: list[tuple[int, float]] = []  # counts and their rates, in the last search
+        self._samples_left = 0  # until the next search; 0 during one
+        self._review = _REVIEW_LEAST
+        self._warm_s = 0.0
+        self._sample_s = 0.0
+        self._sample_bytes = 0
+
+    @property
+    def is_short(self) -> bool:
+        """Return whether the round trip is too short to limit a connection."""
+        return self.round_trip_s < SHORT_S
+
+    @property
+    def is_settled(self) -> bool:
+        """Return whether no search is going on."""
+        return self.is_short or self._samples_left > 0
+
+    @property
+    def ahead_s(self) -> float:
+        """Return the time for which a connection asks ahead."""
+        return max(_AHEAD_ROUND_TRIPS * self.round_trip_s, _AHEAD_S_LEAST)
+
+    def state(self) -> PathState:
+        """Return what has been measured."""
+        return PathState(
+            self.count, self.is_settled, self.round_trip_s, self._rate, self._connection_rate()
+        )
+
+    def note_round_trip(self, seconds: float) -> None:
+        """Note the time from a request on an idle connection to the first byte of its answer."""
+        self.round_trip_s = min(self.round_trip_s, seconds)
+        if self.is_short:
+            self._use(1)
+
+    def note_pause(self, seconds: float) -> None:
+        """Note that nothing was to be fetched for so long; TCP then begins slowly again."""
+        if seconds > self.round_trip_s + _SAMPLE_S_LEAST:
+            self._warm_s = 0.0
+
+    def note_moved(self, num_bytes: int, seconds: float) -> None:
+        """Note what has arrived in a time in which all connections had work."""
+        if self._warm_s < _WARM_ROUND_TRIPS * self.round_trip_s:
+            self._warm_s += seconds
+            return
+        self._sample_bytes += num_bytes
+        self._sample_s += seconds
+        needed_s = max(_SAMPLE_ROUND_TRIPS * self.round_trip_s, _SAMPLE_S_LEAST)
+        if self._sample_s < needed_s or self._sample_bytes < _SAMPLE_BYTES_LEAST:
+            return
+        self._rate = self._sample_bytes / self._sample_s
+        self._sample_bytes = 0
+        self._sample_s = 0.0
+        if self.is_short:
+            return
+        if self._samples_left == 0:
+            self._search(self._rate)
+            return
+        self._samples_left -= 1
+        if self._samples_left == 0:  # paths change; beginning below the count lets it fall too
+            self._levels = []
+            self._use(max(1, self.count // 4))
+
+    def _search(self, rate: float) -> None:
+        """Try more connections if the last step has paid in full, or else settle."""
+        count, before = self._levels[-1] if self._levels else (self.count, 0.0)
+        self._levels.append((self.count, rate))
+        follows = rate / self.count >= _FOLLOWS * before / count
+        if follows and self.count < CONNECTIONS_MAX:
+            factor = 4 if self.count < _STEPS_OF_FOUR_UNTIL else 2
+            self._use(min(factor * self.count, CONNECTIONS_MAX))
+        elif count == 1 and rate < _GAIN_LEAST * before:
+            self._samples_left = self._review  # soon at first: a busy moment may have misled it
+            self._review = min(2 * self._review, _REVIEW_MAX)
+            self._use(1)
+        else:
+            filling = max(rate, before) / (self._connection_rate() or rate)
+            self._samples_left = _REVIEW_MAX
+            self._use(min(round(_RESERVE * filling), CONNECTIONS_MAX))
+
+    def _connection_rate(self) -> float | None:
+        return max((rate / count for count, rate in self._levels), default=None)
+
+    def _use(self, count: int) -> None:
+        if count != self.count:
+            self.count = count
+            self._warm_s = self._sample_s = 0.0
+            self._sample_bytes = 0
+
+
+class Window:
+    """The bytes that one connection has received lately, which it may also ask ahead for.
+
+    So all connections finish what they have asked for at about the same time, and a slow one does
+    not hold the end of a payload. Time without work does not count.
+    """
+
+    def __init__(self) -> None:
+        self.num_bytes = 0.0
+
+    def note_moved(self, num_bytes: int, seconds: float, ahead_s: float) -> None:
+        """Count bytes that took `seconds`. At a steady rate the window is that of `ahead_s`."""
+        share = max(seconds / ahead_s, 1e-9)
+        self.num_bytes += (num_bytes / share - self.num_bytes) * -math.expm1(-share)
