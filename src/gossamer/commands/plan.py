@@ -17,6 +17,7 @@ from gossamer.commands.options import (
     method_names,
     print_json,
 )
+from gossamer.commands.plan_network import network_lines, network_shares
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import cores_to_fork_on, run_cells
 from gossamer.utils.shell import print_note
@@ -24,6 +25,7 @@ from gossamer.utils.shell import print_note
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from gossamer.commands.plan_network import Shares
     from gossamer.plan.decision import Asked, Change, Decision, DroppedSite, Result
     from gossamer.plan.estimate import Alone, RunEstimate
     from gossamer.plan.question import Question
@@ -40,16 +42,27 @@ SiteOption = Annotated[
         "--site",
         metavar="GPUS[:KEY=VALUE,...]",
         help="Number and type of a site's GPUs, such as 8xH100 or "
-        "8xA100:name=Oslo,price=1.8. Give two or more sites.",
+        "8xA100:name=Oslo,price=1.8; with inbound=false it accepts no connection. Give two or "
+        "more sites.",
     ),
 ]
 LinkOption = Annotated[
     list[str] | None,
     typer.Option(
         "--link",
-        metavar="RATE|FILE",
-        help="Rate of all links, such as 1Gbit/s; or one --link for each site; or a file "
-        "of `gossamer probe`.",
+        metavar="LINK|FILE",
+        help="The link of all sites, such as 1Gbit/s, 1Gbit/s,latency=75ms (one way) or "
+        "upload=50Mbit/s,download=1Gbit/s; or one --link for each site; or a file of "
+        "`gossamer probe`.",
+    ),
+]
+RelayOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SITE|LINK|probe",
+        help="The relay between sites with inbound=false: the name or index of the site at which "
+        "it stands, its own link as in --link, or `probe` if worker 0 of the probe's file only "
+        "relays. Default: as in that file, or a link like the fastest site's.",
     ),
 ]
 TokensOption = Annotated[
@@ -89,6 +102,7 @@ def plan(
     parameters: ParametersOption = None,
     sites: SiteOption = None,
     links: LinkOption = None,
+    relay: RelayOption = None,
     tokens: TokensOption = None,
     price: Annotated[float | None, typer.Option(help="Price of one GPU for an hour.")] = None,
     failures: Annotated[
@@ -120,6 +134,7 @@ def plan(
         "parameters": parameters,
         "sites": [_site(text) for text in sites or []] or None,
         "network": links,
+        "relay": relay,
         "tokens": tokens,
         "price": price,
         "failures": failures,
@@ -169,6 +184,7 @@ def _check_methods(names: list[str]) -> None:
 def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Question:
     from gossamer.plan.question import build_question
     from gossamer.recipe.overrides import apply_overrides
+    from gossamer.utils.units import WITH_UNITS
 
     values = {}
     if file is not None:
@@ -181,7 +197,16 @@ def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Q
             )
         values = read_toml(file)
     base = file.parent if file is not None else Path()
-    return build_question(apply_overrides({**values, **given}, changes), base, given.keys())
+    values = {**values, **given}
+    of_network = [text for text in changes if text.lstrip().startswith("network.")]
+    if of_network and not isinstance(values.get("network", {}), dict):
+        # A rate, a list or a file has no keys to set, but the network that it stands for has.
+        values = apply_overrides(values, [text for text in changes if text not in of_network])
+        network = build_question(values, base, given.keys()).network
+        values["network"] = network.model_dump(exclude_unset=True, context=WITH_UNITS)
+        values.pop("relay", None)  # it is the network's now
+        changes = of_network
+    return build_question(apply_overrides(values, changes), base, given.keys())
 
 
 # -------------------------------------------------------------------------------------- the answer
@@ -215,14 +240,17 @@ def _answer(question: Question, methods: list[str] | None, *, json: bool) -> Non
     _report_refused(refused, are_all=not estimates)
     estimates.sort(key=lambda e: e.time_s)
     decision = decide(question, estimates, lambda asked: found[asked[1:]])
+    shares = network_shares(question, estimates)
     if json:
-        print_json(_as_json(question, estimates, refused, decision, left_out))
+        print_json(_as_json(question, estimates, refused, decision, left_out, shares=shares))
         return
     console = stdout_console()
-    for line in [*_recommendation_lines(question, decision, left_out, estimates), ""]:
+    lines = _recommendation_lines(question, decision, left_out, estimates)
+    lines += network_lines(question, (decision.best or estimates[0]).method, shares)
+    for line in [*lines, ""]:
         console.print(line, soft_wrap=True)
     console.print(_table(question, estimates))
-    print_note(_assumptions(question))
+    print_note(_assumptions(question, has_distance="distance" in shares))
 
 
 def _report_refused(refused: dict[str, str], *, are_all: bool) -> None:
@@ -351,7 +379,7 @@ def _changed(question: Question, change: Change) -> str:
     return f"With links of about {write_rate(rate)} or {side}: {better}."
 
 
-def _assumptions(question: Question) -> str:
+def _assumptions(question: Question, *, has_distance: bool) -> str:
     from gossamer.utils.units import format_count
 
     shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
@@ -362,11 +390,16 @@ def _assumptions(question: Question) -> str:
     money = ""
     if 0 < len(unpriced) < question.num_sites:
         money = f"; no cost of all sites, as {unpriced[0]} has no price"
+    every = question.checkpoint_every
+    saved = {0: "no checkpoints", 1: "a checkpoint in each round"}
+    distance = ""
+    if not has_distance:
+        distance = "; no distance: add latency=75ms to --link, or measure with `gossamer probe`"
     return (
         f"{format_count(question.model().num_parameters)} parameters, "
         f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; payloads "
-        f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and a "
-        f"checkpoint in each round{money}"
+        f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and "
+        f"{saved.get(every, f'a checkpoint every {every} rounds')}{money}{distance}"
     )
 
 
@@ -407,10 +440,17 @@ def _as_json(
     refused: dict[str, str],
     decision: Decision,
     left_out: list[DroppedSite],
+    *,
+    shares: Shares,
 ) -> dict[str, Any]:
     def row(found: RunEstimate) -> dict[str, Any]:
         published = found.published.as_json() if found.published is not None else None
-        return {**asdict(found), "published": published}
+        return {
+            **asdict(found),
+            "published": published,
+            "distance_share": shares.get("distance", {}).get(found.method, 0.0),
+            "relay_share": shares.get("relay", {}).get(found.method, 0.0),
+        }
 
     return {
         "schema_version": 1,
@@ -419,6 +459,7 @@ def _as_json(
         "sites": [str(site) for site in question.sites],
         "shares": question.shares(),
         "step_times_s": question.step_times(),
+        "relayed": question.links(num_syncers=1).relayed_pairs(),
         "recommended": decision.best.method if decision.best is not None else None,
         "stays_alone": decision.stays_alone,
         "changes": [asdict(change) for change in decision.changes],

@@ -6,6 +6,7 @@ ones, so a run of months is known after three of them.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,6 +23,7 @@ from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Q
 from gossamer.plan.rank_costs import StateBytes, exchange_s
 from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.sim.compute import Timing
+from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
 
@@ -77,6 +79,7 @@ class RunEstimate:
         pause_share: the share of `time_s` that these pauses take.
         rank_host_memory: bytes of host memory that each rank adds at its peak, by site.
         syncer_host_memory: bytes that each syncer takes; None: the method has none.
+        round_s: seconds of a round of the question's inner steps, with its pause.
     """
 
     method: str
@@ -92,6 +95,7 @@ class RunEstimate:
     pause_share: float = 0.0
     rank_host_memory: tuple[float, ...] = ()
     syncer_host_memory: float | None = None
+    round_s: float = 0.0
 
     def loss_increase(self, num_sites: int) -> float | None:
         """Return the published loss above data parallel's; None where none covers this run."""
@@ -119,12 +123,19 @@ def all_methods() -> list[str]:
     return [*(name for name in METHODS if name not in _ALONE | presets), *PRESETS]
 
 
-def estimate(question: Question, method: str, *, faster: float = 1.0) -> RunEstimate:
+def estimate(
+    question: Question,
+    method: str,
+    *,
+    faster: float = 1.0,
+    change: Callable[[Network], Network] | None = None,
+) -> RunEstimate:
     """Return what a run with a method takes.
 
     Args:
         method: a name or preset.
         faster: factor on all rates of the network.
+        change: returns the network to simulate, in place of the question's.
 
     Raises `ConfigError` where the method does not suit the sites.
     """
@@ -132,7 +143,9 @@ def estimate(question: Question, method: str, *, faster: float = 1.0) -> RunEsti
     built = build_method(
         method, {"inner_steps": question.inner_steps, **_SETTINGS.get(kind.name, {})}
     )
-    cost = _round_cost(question, built, faster)
+    network = question.links(built.num_syncers)
+    network = network if change is None else change(network)
+    cost = _round_cost(question, built, network if faster == 1 else scaled(network, faster))
     lost = [question.time_lost(site) for site in question.sites]
     # A failure delays all sites that wait for that one.
     stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
@@ -160,6 +173,7 @@ def estimate(question: Question, method: str, *, faster: float = 1.0) -> RunEsti
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
         syncer_host_memory=_syncer_host_memory(question, built),
+        round_s=round_s / simulated,
     )
 
 
@@ -187,7 +201,7 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
     return sum(known) * time_s / 3600 if len(known) == len(prices) else None
 
 
-def _round_cost(question: Question, method: Method, faster: float) -> RoundCost:
+def _round_cost(question: Question, method: Method, network: Network) -> RoundCost:
     """Run a few rounds without numerics, and return what one takes."""
     timing = question.timing()
     model = question.model()
@@ -199,8 +213,7 @@ def _round_cost(question: Question, method: Method, faster: float) -> RoundCost:
         method, longer = _with_steps(method, _FEW_STEPS), steps / _FEW_STEPS
         values = timing.model_dump(exclude_unset=True)
         timing = Timing(**{**values, "step_time": timing.step_time * longer})
-    network = question.network if faster == 1 else scaled(question.network, faster)
-    num_rounds = _num_rounds(question, method)
+    num_rounds = _num_rounds(network, method)
     run = partial(
         simulate,
         method=method,
@@ -231,11 +244,11 @@ def _round_cost(question: Question, method: Method, faster: float) -> RoundCost:
     )
 
 
-def _num_rounds(question: Question, method: Method) -> int:
+def _num_rounds(network: Network, method: Method) -> int:
     """Return how many rounds show what one takes on average."""
     if getattr(method, "local_steps", None) == "by_time":
         return _MORE_ROUNDS
-    is_unequal = bool(question.network.workers or question.network.pairs)
+    is_unequal = bool(network.workers or network.pairs or network.relayed_pairs())
     meets_others = method.sends is not None and not method.sends.averages and not method.num_syncers
     mixes = {getattr(method, name, None) for name in ("mix1", "mix2")}
     return _MORE_ROUNDS if is_unequal and (meets_others or mixes == {"pair"}) else _ROUNDS
@@ -265,7 +278,7 @@ def _site_state(question: Question, method: Method) -> StateBytes:
     """Return the size of what a site keeps in host memory, and of its checkpoint."""
     sizes = _replica_bytes(question, method)
     held = sizes["parameters"] + sizes["the method's state"]
-    return StateBytes(held, saved=held + sizes["moments"])
+    return StateBytes(held, saved=held + sizes["moments"] if question.checkpoint_every else 0)
 
 
 def _syncer_host_memory(question: Question, method: Method) -> float | None:
@@ -284,9 +297,10 @@ def _pause_s(question: Question, method: Method, state: StateBytes) -> float:
         num_exchanges = 0
     size = question.model().num_parameters
     has_codec = question.payload_dtype not in ("fp32", "fp64")
+    num_checkpoints = 1 / question.checkpoint_every if question.checkpoint_every else 0.0
     pauses = [
         num_exchanges * exchange_s(size, site.num_gpus, has_codec=has_codec)
-        + state.checkpoint_s(site.num_gpus)
+        + num_checkpoints * state.checkpoint_s(site.num_gpus)
         for site in question.sites
     ]
     return sum(pauses) / len(pauses) if _waits_for_nobody(method) else max(pauses)

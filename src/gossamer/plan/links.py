@@ -1,26 +1,33 @@
-"""The network between sites, from one rate, a rate for each site, or a matrix of rates."""
+"""The network between sites, from one link, a link for each site, or a matrix of rates."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, nearest
 from gossamer.recipe.loading import read_network
 from gossamer.sim.network.settings import Limit, Network, PairLink, RelayLink, WorkerLink
-from gossamer.utils.units import parse_rate, units_needed
+from gossamer.utils.units import parse_duration, parse_rate, units_needed
 
 Matrix = Sequence[Sequence[float]]
 """A number for each (source, destination); the diagonal is ignored."""
+
+PROBED = "probe"
+"""In place of a relay: worker 0 of a probe's file, which is no site of the plan."""
+
+_RATES = ("bandwidth", "upload", "download")
+_LINK_KEYS = (*_RATES, "latency")
 
 
 def network_of(given: object, num_sites: int, base: Path = Path()) -> Network:
     """Return the network that `given` stands for.
 
     Args:
-        given: a rate ("1Gbit/s"), a list with each site's, a matrix of the rates between them, a
-            recipe's [network] table, or a file that has one, such as `gossamer probe` writes.
+        given: a link ("1Gbit/s", or "upload=50Mbit/s,download=1Gbit/s,latency=40ms"), a list with
+            each site's, a matrix of the rates between them, a recipe's [network] table, or a file
+            that has one, such as `gossamer probe` writes.
         num_sites: of the plan.
         base: the folder in which a file is looked for.
 
@@ -31,12 +38,17 @@ def network_of(given: object, num_sites: int, base: Path = Path()) -> Network:
     if isinstance(given, list | tuple):
         return _of_list(given, num_sites)
     if isinstance(given, str) and not given.endswith(".toml"):
-        return Network(bandwidth=_rate(given))
+        return Network(**_link(given))
     table = read_network(given, base)
     if not isinstance(table, dict):
         raise ConfigError(f"network: a rate, a list, a table or a file expected; got {given!r}")
     with units_needed():
         network = Network(**table)
+    if len(network.workers) == num_sites + 1 and network.relay == RelayLink(worker=0):
+        raise ConfigError(
+            f"network: it has {num_sites + 1} sites, and the plan {num_sites}; add a site, or "
+            f"--relay {PROBED} if worker 0 only relays"
+        )
     network.validate_for(num_sites)
     return network
 
@@ -55,17 +67,108 @@ def _of_list(given: Sequence[Any], num_sites: int) -> Network:
             for i, row in enumerate(given)
         ]
         return network_of_pairs(rates)
-    rates_of_sites = [_rate(rate) for rate in given]
-    workers = [WorkerLink(worker=i, bandwidth=rate) for i, rate in enumerate(rates_of_sites)]
-    return Network(bandwidth=max(rates_of_sites), workers=tuple(workers))
+    links = [_link(link) for link in given]
+    workers = [WorkerLink(worker=i, **link) for i, link in enumerate(links)]
+    return Network(bandwidth=max(link["bandwidth"] for link in links), workers=tuple(workers))
 
 
-def _rate(given: object) -> float:
+def _link(given: object, setting: str = "network") -> dict[str, Any]:
+    """Return the values of a link: a rate, a table, or a text such as "1Gbit/s,latency=40ms".
+
+    Its `bandwidth` is that of the faster direction, if both have their own.
+    """
+    table: dict[str, object] = {"bandwidth": given}
+    if isinstance(given, Mapping):
+        table = dict(given)
+    elif isinstance(given, str) and "=" in given:
+        parts = [part.rpartition("=") for part in given.split(",")]
+        table = {key.strip() or "bandwidth": value.strip() for key, _, value in parts}
+        if len(table) < len(parts):
+            raise ConfigError(f"{setting}: {given!r} has two values for one key; give each once")
+    values = {}
+    for key, value in table.items():
+        if key not in _LINK_KEYS:
+            raise ConfigError(f"{setting}: a link has no {key!r}; {nearest(key, _LINK_KEYS)}")
+        values[key] = _latency(value, setting) if key == "latency" else _rate(value, setting)
+    if "bandwidth" not in values:
+        if "upload" not in values or "download" not in values:
+            raise ConfigError(
+                f"{setting}: {given!r} lacks a rate; give one for both directions, or upload and "
+                f"download"
+            )
+        values["bandwidth"] = max(values["upload"], values["download"])
+    return values
+
+
+def _rate(given: object, setting: str = "network") -> float:
     try:
         with units_needed():
             return parse_rate(given)
     except ValueError as error:
-        raise ConfigError(f"network: {error}, or a file that ends in .toml") from None
+        other = "a file that ends in .toml" if setting == "network" else "a site's name or index"
+        raise ConfigError(f"{setting}: {error}, or {other}") from None
+
+
+def _latency(given: object, setting: str) -> float:
+    try:
+        with units_needed():
+            return parse_duration(given)
+    except ValueError as error:
+        raise ConfigError(f"{setting}: latency: {error}") from None
+
+
+def relay_of(given: object, names: Sequence[str]) -> RelayLink:
+    """Return the relay that `given` stands for: a site's name or index, or a link of its own.
+
+    Args:
+        names: of the sites.
+
+    Raises `ConfigError`.
+    """
+    if isinstance(given, str) and names.count(given) > 1:
+        raise ConfigError(f"relay: several sites are called {given}; give the index of one, from 0")
+    if isinstance(given, str) and given in names:
+        return RelayLink(worker=names.index(given))
+    if not str(given).isdecimal():
+        return RelayLink(**_link(given, "relay"))
+    if (index := int(str(given))) >= len(names):
+        raise ConfigError(f"relay: there is no site {index}; the sites are 0 to {len(names) - 1}")
+    return RelayLink(worker=index)
+
+
+def with_first_as_relay(network: Network) -> Network:
+    """Return a probe's network in which worker 0 only relays, and the others are the sites."""
+    own = [link.model_dump(exclude={"worker"}) for link in network.workers if link.worker == 0]
+    if not own or network.relay not in (None, RelayLink(worker=0)):
+        raise ConfigError(
+            f"relay: {PROBED!r} is worker 0 of a file that `gossamer probe` wrote; give that file "
+            f"with --link, or another relay"
+        )
+    return changed(without(changed(network, {"relay": None}), 0), {"relay": own[0]})
+
+
+def with_relay(network: Network, relay: RelayLink) -> Network:
+    """Return the network with another relay; what was measured through the old one is dropped."""
+    if relay == network.relay:
+        return network
+    measured = [link for link in network.pairs if link.relayed]
+    bare = {"source", "destination", "both_ways", "relayed"}
+    pairs = [link.model_dump(include=bare) if link.relayed else link for link in network.pairs]
+    return changed(network, {"relay": placed(relay, measured), "pairs": pairs})
+
+
+def placed(relay: RelayLink, pairs: Sequence[PairLink]) -> RelayLink:
+    """Return a relay that, unless its place is known, stands halfway on the longest of paths."""
+    latencies = [link.latency for link in pairs if link.latency]
+    if relay.worker is not None or relay.latency is not None or not latencies:
+        return relay
+    return RelayLink(**{**relay.model_dump(exclude_unset=True), "latency": max(latencies) / 2})
+
+
+def changed(network: Network, values: Mapping[str, object]) -> Network:
+    """Return the network with other values. Raises `ConfigError`."""
+    given = {name: getattr(network, name) for name in network.model_fields_set}
+    return Network(**{**given, **values})
 
 
 def network_of_pairs(
@@ -125,8 +228,12 @@ def slowest_link(network: Network, num_sites: int) -> int | None:
 
 
 def without(network: Network, site: int) -> Network:
-    """Return the network of the other sites, which are numbered anew."""
+    """Return the network of the other sites, which are numbered anew; it is not the relay's."""
     values = network.model_dump(exclude_unset=True)
+    if network.outbound_only is not None:
+        values["outbound_only"] = [i - (i > site) for i in network.outbound_only if i != site]
+    if network.relay is not None and (host := network.relay.worker) is not None:
+        values["relay"] = RelayLink(worker=host - (host > site))
     for name, keys in (("workers", ("worker",)), ("pairs", ("source", "destination"))):
         values[name] = [
             {**link, **{key: link[key] - (link[key] > site) for key in keys}}
@@ -137,13 +244,18 @@ def without(network: Network, site: int) -> Network:
 
 
 def scaled(network: Network, factor: float) -> Network:
-    """Return the same network with all rates multiplied."""
+    """Return the same network with all rates multiplied, but for those that TCP limits."""
 
     def faster(values: dict[str, Any]) -> dict[str, Any]:
-        rates = {key: values[key] for key in ("bandwidth", "upload", "download") if values.get(key)}
+        rates = {key: values[key] for key in _RATES if values.get(key)}
         return {**values, **{key: rate * factor for key, rate in rates.items()}}
 
     values = faster({"bandwidth": network.bandwidth, **network.model_dump(exclude_unset=True)})
-    for name in ("workers", "pairs"):
-        values[name] = [faster(link) for link in values.get(name, ())]
+    values["workers"] = [faster(link) for link in values.get("workers", ())]
+    values["pairs"] = [
+        link if link.is_limited_by_tcp else faster(link.model_dump(exclude_unset=True))
+        for link in network.pairs
+    ]
+    if network.relay is not None:
+        values["relay"] = faster(values["relay"])
     return Network(**values)

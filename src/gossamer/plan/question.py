@@ -9,13 +9,24 @@ from typing import Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.errors import ConfigError, nearest
 from gossamer.plan.hardware import GPUS, Gpu
-from gossamer.plan.links import network_of, slowest_link, without
+from gossamer.plan.links import (
+    PROBED,
+    changed,
+    network_of,
+    placed,
+    relay_of,
+    slowest_link,
+    with_first_as_relay,
+    with_relay,
+    without,
+)
 from gossamer.plan.model import PlannedModel, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import PayloadDtype, Timing
-from gossamer.sim.network.links import Network
+from gossamer.sim.network.settings import Network, PairLink, RelayLink
 from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
@@ -45,6 +56,9 @@ class PlannedSite(Settings):
     )
     memory: Size | None = Field(
         None, gt=0, description="memory of one GPU; left out: from the table of known GPUs"
+    )
+    inbound: bool = Field(
+        True, description="it accepts connections; two sites that do not exchange through a relay"
     )
 
     @model_validator(mode="after")
@@ -101,8 +115,11 @@ class Question(Settings):
         min_length=2, max_length=256, description="the sites, two or more"
     )
     network: Network = Field(
-        description="the links: a rate, a list with the rate of each site, a matrix of rates, a "
+        description="the links: one for all, a list with that of each site, a matrix of rates, a "
         "[network] table as in a recipe, or a file with one"
+    )
+    syncer_inbound: bool = Field(
+        True, description="the syncer, in methods that have one, accepts connections"
     )
     inner_steps: int = Field(
         100, ge=1, le=100_000, description="H, number of inner steps in a round"
@@ -133,6 +150,9 @@ class Question(Settings):
         description="price of one GPU for an hour, at sites that have none of their own; left "
         "out: costs are not computed",
     )
+    checkpoint_every: int = Field(
+        1, ge=0, description="number of rounds from one checkpoint to the next; 0: none is saved"
+    )
     failures: float = Field(0.0, ge=0, description="number of failures of one GPU in a year")
     failure_time: Duration = Field(
         600.0,
@@ -155,23 +175,60 @@ class Question(Settings):
         planned: PlannedModel = self.parameters
         return planned
 
+    def links(self, num_syncers: int = 0) -> Network:
+        """Return the network to simulate: with the sites' firewalls, and with TCP's limits.
+
+        Raises `ConfigError` where the relay stands at a site that accepts no connection.
+        """
+        network = self.network
+        closed = {i for i, site in enumerate(self.sites) if not site.inbound}
+        closed.update(network.outbound_only or ())
+        pairs = list(network.pairs)
+        if not self.syncer_inbound:
+            syncers = range(self.num_sites, self.num_sites + num_syncers)
+            # A probe does not name the sites that accept no connection, but their pairs.
+            probed = {i for link in pairs if link.relayed for i in (link.source, link.destination)}
+            pairs += [
+                PairLink(source=site, destination=syncer, relayed=True)
+                for site in sorted(probed)
+                for syncer in syncers
+            ]
+            closed.update(syncers)
+        relay = network.relay or RelayLink()
+        if relay.worker is not None and relay.worker in closed:
+            raise ConfigError(
+                f"relay: {self.sites[relay.worker]} accepts no connection, but a relay has to; "
+                f"choose another site, or give the relay's own link, such as --relay 1Gbit/s"
+            )
+        between = [link for link in pairs if {link.source, link.destination} <= closed]
+        ranks = min(site.num_gpus for site in self.sites)  # each fetches its own share
+        values = {
+            "pairs": pairs,
+            "outbound_only": sorted(closed),
+            "relay": placed(relay, between),
+            "connections": network.connections or ranks * CONNECTIONS_MAX,
+        }
+        return changed(network, values)
+
     def changed(self, values: Mapping[str, object]) -> Question:
         """Return the question with other values. GPUs stay as fast as a given `step_time` says."""
         given = {name: getattr(self, name) for name in self.model_fields_set}
-        changed = Question(**{**given, **values})
+        other = Question(**{**given, **values})
         if self.step_time is None or "step_time" in values:
-            return changed
-        step_time = self.step_time * changed._computed_step_time() / self._computed_step_time()
-        return changed.model_copy(update={"step_time": step_time})
+            return other
+        step_time = self.step_time * other._computed_step_time() / self._computed_step_time()
+        return other.model_copy(update={"step_time": step_time})
 
     def without_slowest_link(self) -> tuple[PlannedSite, Question] | None:
         """Return the site with the slowest link, and the question for the others.
 
-        None where it has to stay: no link is slower than the others, there are only two sites, or
-        `all_sites` is set.
+        None where it has to stay: no link is slower than the others, there are only two sites,
+        the relay stands there, or `all_sites` is set.
         """
         site = slowest_link(self.network, self.num_sites)
         if site is None or self.num_sites < 3 or self.all_sites:
+            return None
+        if self.network.relay is not None and self.network.relay.worker == site:
             return None
         others = (*self.sites[:site], *self.sites[site + 1 :])
         return self.sites[site], self.changed(
@@ -229,7 +286,7 @@ def build_question(
     """Return the question of a `plan.toml` or a command line.
 
     Args:
-        values: by key.
+        values: by key; `relay` is a site's name or index, a link, or `PROBED`.
         base: the folder of `plan.toml`, in which files are looked for that it names.
         options: keys that the command line gave; their files are in the working directory.
 
@@ -244,9 +301,23 @@ def build_question(
     if not isinstance(sites, list) or len(sites) < 2:
         raise ConfigError("two or more sites are needed, such as --site 8xH100 --site 8xA100")
     folders = {key: Path() if key in options else base for key in ("network", "parameters")}
-    given["network"] = network_of(given["network"], len(sites), folders["network"])
+    relay = given.pop("relay", None)
+    if relay == PROBED:
+        network = network_of(given["network"], len(sites) + 1, folders["network"])
+        if len(network.workers) == len(sites):
+            raise ConfigError(
+                f"relay: with {PROBED!r} the probe needs a worker more than the plan's "
+                f"{len(sites)} sites; if its worker 0 trains too, leave relay out"
+            )
+        given["network"] = with_first_as_relay(network)
+    else:
+        given["network"] = network_of(given["network"], len(sites), folders["network"])
     given["parameters"] = planned_model(given["parameters"], folders["parameters"])
     question = Question(**given)
+    if relay not in (None, PROBED):
+        found = relay_of(relay, [str(site) for site in question.sites])
+        question = question.model_copy(update={"network": with_relay(question.network, found)})
+    question.links()  # refuses an impossible relay once, and not for each method
     if (round_tokens := question.inner_steps * question.step_tokens) > question.tokens:
         raise ConfigError(
             f"tokens: {format_count(question.tokens)} are less than one round of "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import permutations
 from typing import Any, Literal, Self
 
@@ -195,11 +196,11 @@ class Network(Settings):
         for worker in workers:
             if workers.count(worker) > 1:
                 raise ValueError(f"workers: worker {worker} is given more than once")
-        pairs = [pair for link in self.pairs for pair in link.directions()]
-        for source, destination in pairs:
+        pairs = Counter(pair for link in self.pairs for pair in link.directions())
+        for (source, destination), count in pairs.items():
             if source == destination:
                 raise ValueError(f"pairs: worker {source} has no link to itself")
-            if pairs.count((source, destination)) > 1:
+            if count > 1:
                 raise ValueError(
                     f"pairs: the path {source} -> {destination} is given more than once "
                     f"(both_ways covers both directions)"
