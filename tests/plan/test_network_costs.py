@@ -175,6 +175,7 @@ def test_a_site_is_left_out_with_its_place_in_the_relay_and_never_the_relays_own
         ({"network": "1MB/s,latncy=1ms"}, "has no 'latncy'.*latency"),
         ({"network": "1MB/s,2MB/s,latency=1ms"}, "two values for one key"),
         ({"network": "1MB/s,latency=soon"}, "network: latency: "),
+        ({"network": "1MB/s,latency=70"}, "needs a unit, such as 70ms"),
         ({"relay": "Oslo"}, "relay: .*a site's name or index"),
         ({"relay": "probe"}, "worker 0 of a file that `gossamer probe` wrote"),
         ({"relay": "probe", "network": probed()}, "if its worker 0 trains too"),

@@ -110,6 +110,8 @@ def _rate(given: object, setting: str = "network") -> float:
 
 
 def _latency(given: object, setting: str) -> float:
+    if isinstance(given, str) and given.replace(".", "").strip("0").isdecimal():  # ms, or seconds?
+        raise ConfigError(f"{setting}: latency {given} needs a unit, such as {given}ms")
     try:
         with units_needed():
             return parse_duration(given)
