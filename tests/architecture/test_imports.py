@@ -83,10 +83,11 @@ LAYERS = {
     ],
     "gossamer.cluster": [
         {"net"},
+        {"relay"},
         {"settings", "transport"},
         {"storage"},
         {"coordinator"},
-        {"job", "probe", "environment"},
+        {"job", "probe", "relay_process", "environment"},
         {"export"},
         {"process"},
         {"join"},

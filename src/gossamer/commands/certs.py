@@ -23,6 +23,12 @@ def certs(
         int,
         typer.Option("--syncers", metavar="N", help="Number of syncers, if the method needs them."),
     ] = 0,
+    relay: Annotated[
+        bool,
+        typer.Option(
+            "--relay", help="Also make one for `gossamer relay`; the coordinator relays without it."
+        ),
+    ] = False,
     host: Annotated[
         list[str] | None,
         typer.Option(
@@ -70,14 +76,16 @@ def certs(
 
     names = list(dict.fromkeys(revoke or []))
     hosts = host or []
-    if workers is None and (extend or not names):
+    if workers is None and (extend or relay or not names):
         raise ConfigError("--workers is missing; give the number of workers, such as --workers 8")
     authority.check_revocable(names)
     unknown = [name for name in names if not (out / f"{name}.pem").exists()]
     files = authority.revoke(out, names, hosts) if names else []
     if workers is not None:
         extend = extend or bool(names)
-        files += authority.issue(out, workers, hosts, extend=extend, num_syncers=syncers)
+        files += authority.issue(
+            out, workers, hosts, extend=extend, num_syncers=syncers, relay=relay
+        )
     if names:
         _print_next_steps(files[0], names, unknown)
     if json:

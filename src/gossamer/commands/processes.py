@@ -73,6 +73,15 @@ AdvertiseOption = Annotated[
     ),
 ]
 
+ProxyOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL",
+        help="HTTP proxy for what this machine cannot dial itself: http://HOST:PORT, or "
+        "http://USER:PASSWORD@HOST:PORT.",
+    ),
+]
+
 TiedOption = Annotated[bool, typer.Option("--tied", hidden=True)]
 
 RateOption = Annotated[
@@ -128,9 +137,9 @@ def coordinator(
 ) -> None:
     """Start the coordinator of a run between machines, which keeps the list of the workers.
 
-    It also decides from which worker a new one copies its state. No training data or parameters
-    pass through it. If it fails, the workers continue. Start it again at the same address and with
-    the same --store.
+    It also decides from which worker a new one copies its state. Between sites that accept no
+    connection it is the relay, and passes on what it cannot read. If it fails, the other workers
+    continue. Start it again at the same address and with the same --store.
 
     Examples:
 
@@ -140,12 +149,14 @@ def coordinator(
 
         gossamer coordinator cluster --begin-again
     """
-    _log_with_times()
+    log_with_times()
     require_cluster_extra()
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.net.certs import describe_peer
+    from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.deployment import coordinator_of, credentials_of
 
+    allow_many_sockets()
     loaded, configuration = _coordinated(recipe, method, workers, rounds, changes or [])
     settings = coordinator_of(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
@@ -249,6 +260,7 @@ def worker(
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
+    proxy: ProxyOption = None,
     rate: RateOption = None,
     out: Annotated[
         str,
@@ -293,6 +305,7 @@ def worker(
         certs=certs,
         listen=listen,
         advertise=advertise,
+        proxy=proxy,
         rate=rate,
     )
     process = WorkerProcess(
@@ -319,6 +332,7 @@ def connection_of(
     listen: str | None,
     advertise: str | None,
     rate: str | None,
+    proxy: str | None = None,
 ) -> tuple[int | None, ProcessLink]:
     """Return a process's index, and how it is connected."""
     from gossamer.cluster.net.certs import own_credentials
@@ -336,6 +350,7 @@ def connection_of(
         credentials,
         sends_at,
         delay_s,
+        proxy,
     )
 
 
@@ -358,7 +373,7 @@ def _check_index(recipe: Recipe, index: int | None) -> None:
 
 def set_up_process(out: Path) -> None:
     """Set up this process's log and memory, and check its folder. Raises `ConfigError`."""
-    _log_with_times()
+    log_with_times()
     require_cluster_extra()
     from gossamer.utils.host_memory import return_freed_memory
 
@@ -479,7 +494,7 @@ def print_event(
         print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
 
 
-def _log_with_times() -> None:
+def log_with_times() -> None:
     """Begin logged lines with the time, as events do: a run may take weeks."""
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt=LOG_TIME)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from gossamer.commands.options import JsonOption, print_json
-from gossamer.commands.processes import CertsOption, require_cluster_extra
+from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command
@@ -37,7 +37,13 @@ RunArgument = Annotated[
 T = TypeVar("T")
 
 
-def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = False) -> None:
+def status(
+    run: RunArgument,
+    *,
+    certs: CertsOption = None,
+    proxy: ProxyOption = None,
+    json: JsonOption = False,
+) -> None:
     """Show the state of a run between machines: workers, what they wait for, recent events.
 
     It also shows the rate that payload has recently achieved between each two processes, and which
@@ -49,7 +55,7 @@ def status(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fa
 
         gossamer status 10.0.0.1:7700 --certs certs --json
     """
-    answer = ask(run, certs, lambda client: client.status()).model_dump(mode="json")
+    answer = ask(run, certs, lambda client: client.status(), proxy).model_dump(mode="json")
     if json:
         print_json(answer)
         return
@@ -83,12 +89,18 @@ def _headlines(answer: dict[str, Any]) -> list[str]:
     return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]
 
 
-def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]) -> T:
+def ask(
+    run: str,
+    certs: Path | None,
+    question: Callable[[Client], Awaitable[T]],
+    proxy: str | None = None,
+) -> T:
     """Return the answer of a run's coordinator.
 
     Args:
         run: its address, or a folder with its store.
         certs: folder with a certificate; None: the one that a launched run's recipe names.
+        proxy: the URL of an HTTP proxy to connect through.
 
     Raises `ConfigError` where there is no such run, and `RunFailed` where nobody answers.
     """
@@ -103,7 +115,7 @@ def ask(run: str, certs: Path | None, question: Callable[[Client], Awaitable[T]]
     credentials = _credentials(certs or _certificates_of(Path(run)))
 
     async def call() -> T:
-        client = Client(address, credentials=credentials, gives_up_s=PATIENCE_S)
+        client = Client(address, credentials=credentials, gives_up_s=PATIENCE_S, proxy=proxy)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 return await question(client)

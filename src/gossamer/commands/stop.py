@@ -7,13 +7,19 @@ from typing import Annotated
 import typer
 
 from gossamer.commands.options import JsonOption, print_json
-from gossamer.commands.processes import CertsOption
+from gossamer.commands.processes import CertsOption, ProxyOption
 from gossamer.commands.status import RunArgument, ask
 from gossamer.report.event_lines import event_line
 from gossamer.utils.shell import print_note
 
 
-def stop(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = False) -> None:
+def stop(
+    run: RunArgument,
+    *,
+    certs: CertsOption = None,
+    proxy: ProxyOption = None,
+    json: JsonOption = False,
+) -> None:
     """Stop a run: all workers finish the same round, save a checkpoint, and exit.
 
     Their exit code is 130. The run can be resumed without losing a step. If it uses certificates,
@@ -25,7 +31,7 @@ def stop(run: RunArgument, *, certs: CertsOption = None, json: JsonOption = Fals
 
         gossamer stop 10.0.0.1:7700 --certs certs
     """
-    first = ask(run, certs, lambda client: client.drain(None))
+    first = ask(run, certs, lambda client: client.drain(None), proxy)
     if json:
         print_json({"round": first})
     else:
@@ -37,6 +43,7 @@ def drain(
     worker: Annotated[int, typer.Argument(metavar="WORKER", help="Index of the worker, from 0.")],
     *,
     certs: CertsOption = None,
+    proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
     """Let one worker save a checkpoint and leave the run after its current round.
@@ -51,7 +58,7 @@ def drain(
 
         gossamer drain 10.0.0.1:7700 3 --certs certs
     """
-    first = ask(run, certs, lambda client: client.drain(worker))
+    first = ask(run, certs, lambda client: client.drain(worker), proxy)
     if json:
         print_json({"worker": worker, "round": first})
     else:

@@ -13,6 +13,7 @@ from gossamer.commands.processes import (
     CertsOption,
     JoinOption,
     ListenOption,
+    ProxyOption,
     RateOption,
     TiedOption,
     connection_of,
@@ -48,6 +49,7 @@ def syncer(
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
+    proxy: ProxyOption = None,
     rate: RateOption = None,
     out: Annotated[
         Path,
@@ -92,6 +94,7 @@ def syncer(
         certs=certs,
         listen=listen,
         advertise=advertise,
+        proxy=proxy,
         rate=rate,
     )
     events = event_sink(tied=tied)

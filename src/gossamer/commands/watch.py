@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gossamer.commands.options import JsonOption, print_json
-from gossamer.commands.processes import CertsOption
+from gossamer.commands.processes import CertsOption, ProxyOption
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
 
@@ -35,6 +35,7 @@ def watch(
     ] = 0,
     browser: Annotated[bool, typer.Option(help="Open the page in a browser.")] = False,
     certs: CertsOption = None,
+    proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
     """Show the figures of a run on a page that is updated while the run continues.
@@ -51,7 +52,7 @@ def watch(
     from gossamer.report.serving import PageServer
     from gossamer.utils.files import SCHEMA_VERSION
 
-    newest = _follow(runs, certs)
+    newest = _follow(runs, certs, proxy)
     newest().html()  # says at once what is wrong with a run, or that a package is missing
     try:
         server = PageServer(newest, port)
@@ -67,7 +68,7 @@ def watch(
         server.serve_forever()
 
 
-def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
+def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], Page]:
     """Return a function that makes the current page of runs in folders, or at an address."""
     from gossamer.report.followed import FollowedRun
     from gossamer.report.page import Page
@@ -75,6 +76,8 @@ def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
 
     folders = [Path(run) for run in runs]
     if ":" not in runs[0] or folders[0].is_dir():
+        if proxy is not None:
+            raise ConfigError(f"--proxy is for the address of a coordinator; {runs[0]} is a folder")
         return lambda: Page("Gossamer: " + ", ".join(runs), read_records(folders), live=True)
     if len(runs) > 1:
         raise ConfigError(f"one address at a time, and nothing else; got {', '.join(runs)}")
@@ -86,7 +89,9 @@ def _follow(runs: list[str], certs: Path | None) -> Callable[[], Page]:
 
     def newest() -> Page:
         with one_at_a_time:
-            answer = ask(address, certs, lambda client: client.status()).model_dump(mode="json")
+            answer = ask(address, certs, lambda client: client.status(), proxy).model_dump(
+                mode="json"
+            )
             return Page(
                 f"Gossamer: {address}", [followed.on_status(answer, time.monotonic())], live=True
             )

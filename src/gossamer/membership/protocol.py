@@ -389,6 +389,20 @@ class Status(Message):
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
 
 
+class Announcement(Message):
+    """A relay's sign of life, with the address at which the run's processes dial it."""
+
+    address: Short
+
+
+class Roster(Message):
+    """The answer to a relay: the names in the certificates that it serves, see `View.editions`."""
+
+    members: tuple[Short, ...]
+    editions: dict[Short, Counter]
+    has_ended: bool
+
+
 KINDS: dict[str, type[Message]] = {
     "refused": Refusal,
     "reserve": ReserveRequest,
@@ -406,6 +420,8 @@ KINDS: dict[str, type[Message]] = {
     "dismissed": Dismissed,
     "ask_status": StatusRequest,
     "status": Status,
+    "announce": Announcement,
+    "roster": Roster,
 }
 NAMES = {kind: name for name, kind in KINDS.items()}
 

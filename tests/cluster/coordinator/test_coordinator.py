@@ -530,8 +530,6 @@ async def test_certificates_say_who_is_who(tmp_path: Path, folder: Path) -> None
         one = Worker(address, Credentials.load(folder, "worker-1"))
         with pytest.raises(JoinRefused, match="not that of worker 0"):
             await one.join(worker=0)
-        with pytest.raises(JoinRefused, match=r"other machines cannot connect to .* --listen"):
-            await one.client.join(address="127.0.0.1:1", configuration=RECIPE)
         reply = await one.join()
         assert reply.worker == 1
         assert len(reply.warnings) == 1 and "--listen" in reply.warnings[0]

@@ -83,7 +83,7 @@ async def test_a_relayed_pair_is_reported_without_payload_and_events_become_rare
         log.emit_if_due(0.0)
         assert not events and not log.for_report()["pairs"]
         (route,) = receiver.routes
-        route.path = "relayed"
+        route.ranks_path = "relayed"
         (pair,) = log.for_report()["pairs"]
         assert dict(pair) == {"source": 0, "destination": 1, "bytes_per_s": None, "path": "relayed"}
         log.emit_if_due(0.0)

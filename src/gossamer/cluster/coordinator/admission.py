@@ -77,14 +77,8 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
     )
 
 
-async def check_address(
-    address: str, own_host: str, keepalive_s: float, *, known: Container[str] = ()
-) -> list[str]:
-    """Refuse an address at which the worker cannot be reached; return warnings about others.
-
-    Args:
-        known: hosts that workers have taken part from, which may be reached again soon.
-    """
+def check_form(address: str) -> None:
+    """Refuse what nobody could connect to from anywhere."""
     try:
         host, port = split_address(address)
     except ConfigError as error:
@@ -92,21 +86,43 @@ async def check_address(
     if is_wildcard(host) or port == 0:
         raise EventRefused(
             "address",
-            f"nobody can connect to {address}: --advertise says where this worker is reached",
+            f"nobody can connect to {address}: --advertise says where this process is reached",
             permanent=True,
         )
-    warnings = []
-    wrong = (
-        f"the coordinator cannot connect to {address}; --advertise HOST:PORT names an "
-        f"address where this worker is reached, and its firewall must let that in"
+
+
+async def check_address(
+    address: str, keepalive_s: float, *, has_relay: bool, known: Container[str] = ()
+) -> bool:
+    """Return whether a process can be dialled; without a relay, refuse one that cannot.
+
+    Args:
+        known: hosts that workers have taken part from, which may be reached again soon.
+    """
+    check_form(address)
+    if await dial(address, keepalive_s) == "accepted":
+        return True
+    if has_relay:
+        return False
+    raise EventRefused(
+        "address",
+        f"the coordinator cannot connect to {address}; --advertise HOST:PORT names an address "
+        f"where this worker is reached. With certificates it could take part all the same",
+        permanent=split_address(address)[0] not in known,
     )
-    if is_loopback(host) and not is_loopback(own_host):
-        wrong = (
-            f"other machines cannot connect to {address}; start this worker with --listen "
-            f"HOST:PORT, an address of its machine that they can reach"
-        )
-        warnings.append(wrong)
-        _log.warning("a worker joins: %s", wrong)
-    if await dial(address, keepalive_s) != "accepted":
-        raise EventRefused("address", wrong, permanent=host not in known)
-    return warnings
+
+
+def outbound_note(address: str, own_host: str, *, can_be_dialled: bool) -> str | None:
+    """Return the note for a process that other machines cannot dial; None for others."""
+    if is_loopback(split_address(address)[0]) and not is_loopback(own_host):
+        why = f"other machines cannot connect to {address}"
+        advice = "give --listen HOST:PORT, an address of its machine"
+    elif not can_be_dialled:
+        why = f"the coordinator cannot connect to {address}"
+        advice = "check --advertise and its firewall"
+    else:
+        return None
+    return (
+        f"{why}, so this process takes part by connections that it opens itself, and through a "
+        f"relay where its peer accepts none either. If it is to accept connections, {advice}"
+    )

@@ -24,12 +24,14 @@ import grpc.aio
 
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
+from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
+    Announcement,
     Dismissed,
     DismissRequest,
     JoinReply,
@@ -46,6 +48,7 @@ from gossamer.membership.protocol import (
     ReserveRequest,
     RestoreRequest,
     Role,
+    Roster,
     Standing,
     Status,
     StatusRequest,
@@ -103,8 +106,10 @@ class Client:
         credentials: this process's certificate; None only for a loopback address.
         keepalive_s: the run's; a connection without an answer for so long is replaced.
         gives_up_s: after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for the log.
+        proxy: the URL of an HTTP proxy to connect through.
 
-    Raises `ConfigError` for another host's address without credentials.
+    Raises `ConfigError` for another host's address or a proxy without credentials, and for a URL
+    that is no proxy's.
     """
 
     def __init__(
@@ -114,8 +119,12 @@ class Client:
         credentials: Credentials | None = None,
         keepalive_s: float = KEEPALIVE_S,
         gives_up_s: float | None = None,
+        proxy: str | None = None,
     ) -> None:
         protected_address(address, credentials)
+        self.proxy = checked_proxy(proxy)
+        if proxy is not None and credentials is None:
+            raise ConfigError("a proxy is used only with certificates; see `gossamer certs`")
         self.address = address
         self._credentials = credentials
         self._gives_up_s = gives_up_s
@@ -131,7 +140,12 @@ class Client:
         self._random = random.Random(uuid.uuid4().int)  # spreads the retries
         self._call_timeout_s = call_timeout_s(keepalive_s)
         self._channel = open_channel(
-            address, COORDINATOR, credentials, keepalive_s, largest_bytes=2 * MAX_MESSAGE_BYTES
+            address,
+            COORDINATOR,
+            credentials,
+            keepalive_s,
+            largest_bytes=2 * MAX_MESSAGE_BYTES,
+            proxy=self.proxy,
         )
 
     async def close(self) -> None:
@@ -347,6 +361,11 @@ class Client:
         """Return the status of the run. Raises as `join` does."""
         return await self._call_with_retries("Status", StatusRequest(), Status, idle=True)
 
+    async def announce(self, address: str) -> Roster:
+        """Say that a relay is at `address`, and return whom it serves. Raises as `join` does."""
+        request = Announcement(address=address)
+        return await self._call_with_retries("Announce", request, Roster, idle=True)
+
     def check_reach(self) -> None:
         """Raise an error if a process that needs the coordinator should not wait for it any longer.
 
@@ -456,7 +475,9 @@ class Client:
             raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")
         if self.connected or error.code() is not grpc.StatusCode.UNAVAILABLE:
             return text
-        fault = await tls_fault(self.address, self._credentials, self._call_timeout_s)
+        fault = await tls_fault(
+            self.address, self._credentials, self._call_timeout_s, proxy=self.proxy
+        )
         if fault is not None:
             raise ConfigError(fault)
         return text

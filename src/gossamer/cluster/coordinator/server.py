@@ -1,9 +1,10 @@
 """The coordinator: a small process that serves the membership over gRPC.
 
-No training data pass through it. It stores each decision (in SQLite) before it publishes it. So it
-can be killed, and started again at the same address; meanwhile workers continue with the view that
-they have. A coordinator that has lost its store rebuilds the membership from the newest view of a
-worker.
+It stores each decision (in SQLite) before it publishes it. So it can be killed, and started again
+at the same address; meanwhile workers continue with the view that they have. A coordinator that has
+lost its store rebuilds the membership from the newest view of a worker.
+
+Payloads pass through it only between sites that accept no connection, encrypted (`relaying`).
 """
 
 from __future__ import annotations
@@ -24,17 +25,21 @@ from gossamer.cluster.coordinator.admission import (
     certified_peer,
     check_address,
     check_configuration,
+    check_form,
+    outbound_note,
     read,
     refusal,
 )
 from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.gate import Gate
+from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.store import Store, address_file
 from gossamer.cluster.net.addresses import dial, split_address
 from gossamer.cluster.net.certs import (
     COORDINATOR,
+    RELAY_NAME,
     Credentials,
     peer_id_of,
     peer_name,
@@ -42,6 +47,8 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
+from gossamer.cluster.relay.protocol import Server
+from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import persistence as stored
@@ -49,6 +56,7 @@ from gossamer.membership.drain import drain
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
+    Announcement,
     Dismissed,
     DismissRequest,
     Event,
@@ -61,6 +69,7 @@ from gossamer.membership.protocol import (
     Reserved,
     ReserveRequest,
     RestoreRequest,
+    Roster,
     Status,
     StatusRequest,
     View,
@@ -125,6 +134,11 @@ class Coordinator:
         self._reservations = Reservations(
             self._plan, lambda: self.membership.seats, self._clock.now
         )
+        self._relaying: Relaying | None = None  # without certificates all are on this machine
+        if credentials is not None:
+            self._relaying = Relaying(
+                self._plan, lambda: self.membership.seats, self._gate, self._warn
+            )
         self._notes = Notes(self._plan.deadline_s)
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
@@ -202,6 +216,8 @@ class Coordinator:
     async def start(self) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
         most = connections_of(self._plan.num_peers)
+        if self._relaying is not None:
+            most += relay_connections(self._plan.num_peers)
         server, address = new_server(
             self._handlers(),
             self.settings.listen,
@@ -211,7 +227,10 @@ class Coordinator:
             connections=most,
             streams=64,
             calls=2 * most,
+            window_bytes=None if self._relaying is None else WINDOW_BYTES,
         )
+        if self._relaying is not None:
+            server.add_generic_rpc_handlers((self._relaying.relay.handlers(),))
         self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
@@ -228,6 +247,8 @@ class Coordinator:
         self._closing = True
         for watcher in self._watchers.values():
             watcher.set()
+        if self._relaying is not None:
+            self._relaying.relay.close()
         if self._server is not None:
             address_file(self.settings.store).unlink(missing_ok=True)
             await self._server.stop(grace_s)
@@ -249,6 +270,8 @@ class Coordinator:
             await self._clock.sleep(every_s)
             self.membership.tick(self._clock.now())
             self._commit()
+            if self._relaying is not None:
+                self._relaying.tick()
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
 
@@ -315,8 +338,14 @@ class Coordinator:
         if self._listener is not None:
             self._listener(kind, fields)
 
+    def _warn(self, message: str) -> None:
+        self._emit("warning", {"message": message})
+
     async def _ping(self, ping: Ping) -> None:
-        answer = await dial(ping.address, self._plan.keepalive_s)
+        if self._relaying is None:
+            answer = await dial(ping.address, self._plan.keepalive_s)
+        else:
+            answer = await self._relaying.ping(ping)
         self.membership.pinged(ping.worker, ping.incarnation, answer, self._clock.now())
         self._commit()
 
@@ -331,10 +360,10 @@ class Coordinator:
                 trouble = ""
             except ConfigError as error:  # perhaps only while it is being copied
                 if str(error) != trouble:
-                    self._emit("warning", {"message": f"{error}; earlier revocations still hold"})
+                    self._warn(f"{error}; earlier revocations still hold")
                 trouble = str(error)
             for message in self._gate.warnings():
-                self._emit("warning", {"message": message})
+                self._warn(message)
             await asyncio.sleep(CERTIFICATES_EVERY_S)
 
     def _revoke(self, editions: Mapping[str, int]) -> None:
@@ -345,7 +374,7 @@ class Coordinator:
             self._commit()
             for name in names:
                 text = f"the earlier certificates of {name} are revoked, and refused from now on"
-                self._emit("warning", {"message": text})
+                self._warn(text)
 
     def _remove_holders(self, names: Iterable[str]) -> None:
         """Evict the processes that joined under these names before their revocation."""
@@ -386,6 +415,7 @@ class Coordinator:
             "Leave": (LeaveRequest, self._leave),
             "Dismiss": (DismissRequest, self._drain),
             "Status": (StatusRequest, self._status),
+            "Announce": (Announcement, self._announce),
         }
         handlers: dict[str, Any] = {
             name: grpc.unary_unary_rpc_method_handler(self._answering(kind, handle))  # type: ignore[arg-type]
@@ -412,16 +442,27 @@ class Coordinator:
 
     async def _reserve(self, request: ReserveRequest, context: Any) -> Reserved:
         worker = self._certified(context, request.worker)
-        await check_address(request.address, self._host, self._plan.keepalive_s)
-        return await self._reservations.reserve(request.model_copy(update={"worker": worker}))
+        has_relay = self._relaying is not None
+        keepalive_s = self._plan.keepalive_s
+        can_be_dialled = await check_address(request.address, keepalive_s, has_relay=has_relay)
+        reserved = await self._reservations.reserve(request.model_copy(update={"worker": worker}))
+        if not can_be_dialled:  # its end would not be seen; its certificate gives it the index
+            self._reservations.end(reserved.worker)
+        return reserved
 
     async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
         worker = self._certified(context, request.worker)
         check_configuration(self.settings.configuration, request)
         records = [record for record in self.membership.seats if record.ever_attached]
         known = {split_address(record.address)[0] for record in records}
-        keepalive_s = self._plan.keepalive_s
-        warnings = await check_address(request.address, self._host, keepalive_s, known=known)
+        can_be_dialled = await check_address(
+            request.address,
+            self._plan.keepalive_s,
+            has_relay=self._relaying is not None,
+            known=known,
+        )
+        note = outbound_note(request.address, self._host, can_be_dialled=can_be_dialled)
+        warnings = [] if note is None else [note]
         self._admit(context, joins=True)  # it may have been revoked meanwhile
         request = request.model_copy(update={"worker": worker})
         now = self._clock.now()
@@ -433,6 +474,10 @@ class Coordinator:
             warnings.append(f"{text}; for a new run name another folder")
         record = self.membership.join(request, now)
         self._reservations.end(record.worker)
+        if self._relaying is not None:
+            self._relaying.note_join(record.worker, can_be_dialled=can_be_dialled)
+        if note is not None:
+            _log.warning("%s joins: %s", common_name_of(context) or "a worker", note)
         self._commit()
         return JoinReply(
             worker=record.worker,
@@ -513,6 +558,14 @@ class Coordinator:
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:
         return self.status()
+
+    async def _announce(self, request: Announcement, context: Any) -> Roster:
+        if self._relaying is None or common_name_of(context) != RELAY_NAME:
+            text = "a relay needs the certificate that `gossamer certs --relay` makes"
+            raise EventRefused("identity", text, permanent=True)
+        check_form(request.address)
+        relay = Server.of_caller(request.address, context)
+        return self._relaying.announce(relay, has_ended=self.ended.is_set())
 
     async def _watch(self, data: bytes, context: Any) -> None:
         """Stream each new view to a process, for as long as it takes part."""

@@ -49,6 +49,7 @@ from gossamer.cluster.join.state_device import StateOn, checked_state_on
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.process.base import LONG_VECTOR, Events, silent
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import known_rate
@@ -78,6 +79,7 @@ class _Options:
     worker: int | None
     listen: str
     advertise: str | None
+    proxy: str | None
     certificates: Path | None
     folder: Path | str | None
     rate: float | None
@@ -109,6 +111,7 @@ def join(
     batch_sizes: Sequence[int] | None = None,
     events: Events = silent,
     state_on: StateOn = "auto",
+    proxy: str | None = None,
 ) -> Run:
     """Join the run of the coordinator at `address` from your own training loop.
 
@@ -153,7 +156,8 @@ def join(
             of the model. The first one communicates with the coordinator, and calls `events`.
         seed: the run's seed, the same as the coordinator's.
         worker: index of this worker; None: the one in the certificate, or any free one.
-        listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback.
+        listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
+            so that it takes part by connections that it opens itself.
         advertise: address at which the others reach this worker; default: the one listened on.
         certificates: folder with this worker's certificate; None on loopback only.
         folder: folder for checkpoints and results; None: none are written. With a URL, such as
@@ -171,6 +175,7 @@ def join(
         state_on: where the flat vector and the method's state are kept: on the model's "device",
             which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
             of what it has free, less gradients and moments.
+        proxy: URL of an HTTP proxy for what this machine cannot dial itself, "http://HOST:PORT".
 
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
     and for a scheduler without its optimizer.
@@ -178,12 +183,7 @@ def join(
     _check_method(method)
     if method.makes_own_steps:
         _check_own_steps(method, master_weights, rejoin_moments)
-    if grpc_environment.MAY_CRASH_FORKS:
-        warnings.warn(
-            "grpc was imported before gossamer, so processes that a data loader forks during the "
-            "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
-            stacklevel=2,
-        )
+    _warn_of_crashing_forks()
     environment = (
         WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
     )
@@ -202,6 +202,7 @@ def join(
         worker=environment.worker if worker is None else worker,
         listen=listen or join_address(environment.host or "127.0.0.1", 0),
         advertise=advertise,
+        proxy=checked_proxy(proxy),
         certificates=environment.certificates if certificates is None else Path(certificates),
         folder=environment.folder if folder is None else folder,
         rate=known_rate(rate),
@@ -222,6 +223,15 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _warn_of_crashing_forks() -> None:
+    if grpc_environment.MAY_CRASH_FORKS:
+        warnings.warn(
+            "grpc was imported before gossamer, so processes that a data loader forks during the "
+            "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
+            stacklevel=3,
+        )
 
 
 def _check_method(method: Method) -> None:
@@ -537,7 +547,7 @@ class Run:
         """Fetch the run's status, and reserve a worker index until `_holder` is closed."""
         options = self._options
         index, self._credentials = own_credentials(options.certificates, options.worker)
-        client = Client(options.address, credentials=self._credentials)
+        client = Client(options.address, credentials=self._credentials, proxy=options.proxy)
         try:
             self._status = await client.status()
             reserved, self._holder = await reserve_index(
@@ -620,6 +630,7 @@ class Run:
                     options.advertise,
                     self._credentials,
                     options.rate,
+                    proxy=options.proxy,
                 ),
                 folder=options.folder,
                 worker=reserved.worker,

@@ -1,7 +1,7 @@
 """A private certificate authority for one cluster, and the credentials of each process.
 
-A peer is known by its name, `coordinator`, `worker-<i>` or `syncer-<i>`, which is its certificate's
-common name and one of its alternative names. Clients verify that name rather than an address, so a
+A peer is known by its name, `coordinator`, `relay`, `worker-<i>` or `syncer-<i>`: its
+certificate's common name and an alternative name. Clients verify that rather than an address, so a
 worker may move, and the holder of another worker's certificate cannot impersonate it. `revocations`
 explains how a name's earlier certificates are distinguished from its current one.
 """
@@ -38,9 +38,10 @@ from gossamer.utils.shell import gossamer_command
 from gossamer.utils.text_files import read_text
 
 COORDINATOR = "coordinator"
+RELAY_NAME = "relay"
 VALID_FOR = timedelta(days=365)
 _CLOCK_SKEW = timedelta(hours=1)
-_REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)")
+_REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)|relay")
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _log = logging.getLogger(__name__)
 
@@ -91,6 +92,7 @@ def issue(
     *,
     extend: bool = False,
     num_syncers: int = 0,
+    relay: bool = False,
 ) -> list[Path]:
     """Write an authority, and a certificate for the coordinator, each worker and each syncer.
 
@@ -100,6 +102,7 @@ def issue(
         num_workers: certificates for workers 0 .. num_workers - 1.
         hosts: further names and addresses to put into every certificate.
         num_syncers: certificates for syncers 0 .. num_syncers - 1.
+        relay: a certificate for `gossamer relay`; one that is there is renewed in any case.
         extend: keep the keys and certificates that are there, write the missing ones, and renew
             certificates that end soon. Renewed and old ones trust each other, so that the machines
             of a run can get them one after the other.
@@ -114,6 +117,7 @@ def issue(
     names = [COORDINATOR, *(peer_name(peer_id, num_workers) for peer_id in peer_ids)]
     alternatives = [_alternative(host) for host in hosts]
     present = sorted(p.name for p in folder.glob("*.pem")) if folder.is_dir() else []
+    names += [RELAY_NAME] if relay or f"{RELAY_NAME}.pem" in present else []
     if present and not extend:
         raise ConfigError(
             f"{folder} holds certificates already ({present[0]}, ...); give an empty folder, or "
@@ -146,7 +150,7 @@ def issue(
 
 
 def check_revocable(names: Sequence[str]) -> None:
-    """Raise `ConfigError` for a name that is not a worker's or a syncer's."""
+    """Raise `ConfigError` for a name that is not a worker's, a syncer's or the relay's."""
     for name in names:
         if name in (COORDINATOR, "ca"):
             raise ConfigError(
@@ -392,7 +396,7 @@ class Credentials:
     """The certificate of a process, and the authority that it trusts.
 
     Args:
-        name: `coordinator`, `worker-<i>` or `syncer-<i>`.
+        name: `coordinator`, `relay`, `worker-<i>` or `syncer-<i>`.
         ca: the authority's certificate, PEM.
         certificate, key: this process's own, PEM.
         folder: from which they were read.

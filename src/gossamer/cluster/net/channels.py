@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -53,12 +53,14 @@ def open_channel(
     *,
     largest_bytes: int,
     carries_payload: bool = False,
+    proxy: str | None = None,
 ) -> aio.Channel:
     """Return a channel that keeps reconnecting until it is connected.
 
     Args:
         peer: the name in the certificate that its other end has to have.
         largest_bytes: of an answer.
+        proxy: the URL of an HTTP proxy to connect through, as `checked_proxy` returns it.
     """
     options = [
         *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
@@ -66,9 +68,11 @@ def open_channel(
         ("grpc.min_reconnect_backoff_ms", _ms(CONNECT_KEEPALIVES * keepalive_s)),  # a time-out too
         ("grpc.max_reconnect_backoff_ms", 1000),
         ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
-        ("grpc.enable_http_proxy", 0),  # a web proxy leads to no other process of a run
+        ("grpc.enable_http_proxy", int(proxy is not None)),  # never one of the environment
         ("grpc.enable_retries", 0),  # retries are ours: a message is delivered once
     ]
+    if proxy is not None:
+        options.append(("grpc.http_proxy", proxy))
     if credentials is None:
         return aio.insecure_channel(address, options)
     options.append(("grpc.ssl_target_name_override", peer))
@@ -87,6 +91,7 @@ def new_server(
     calls: int,
     handshake_s: float = 10.0,
     carries_payload: bool = False,
+    window_bytes: int | None = None,
 ) -> tuple[aio.Server, str]:
     """Return a server that is bound but not yet started, and its address.
 
@@ -96,6 +101,7 @@ def new_server(
         connections, calls: the most at a time, of all peers together.
         streams: the most calls at a time on one connection.
         handshake_s: for peers that connect and send nothing; at least the time for connecting.
+        window_bytes: that each stream may send ahead, unless gRPC measures that for payload.
 
     Raises `ConfigError` if it cannot listen there.
     """
@@ -113,6 +119,8 @@ def new_server(
         ("grpc.max_metadata_size", 8192),
         ("grpc.absolute_max_metadata_size", 16384),
     ]
+    if window_bytes is not None:
+        options.append(("grpc.http2.lookahead_bytes", window_bytes))
     server = aio.server(options=options, maximum_concurrent_rpcs=calls)
     server.add_generic_rpc_handlers((handlers,))
     host, _ = protected_address(listen, credentials)
@@ -168,6 +176,7 @@ class ProcessLink:
         advertise: the address that peers connect to; by default the one listened on.
         credentials: this process's certificate; None on loopback only.
         rate, delay_s: of a slow link to imitate, in bytes per second and seconds.
+        proxy: the URL of an HTTP proxy, for all that it cannot dial itself.
     """
 
     coordinator: str
@@ -176,6 +185,7 @@ class ProcessLink:
     credentials: Credentials | None = None
     rate: float | None = None
     delay_s: float = 0.0
+    proxy: str | None = field(default=None, repr=False)
 
 
 def connections_of(processes: int) -> int:

@@ -31,6 +31,21 @@ def listen_at(host: str) -> socket.socket:
     return socket.create_server((host, 0), family=family, dualstack_ipv6=is_dual)
 
 
+def send_at_once(connected: socket.socket) -> None:
+    """Keep TCP from holding small writes back; the end of a tunnel is no TCP socket."""
+    if connected.family in (socket.AF_INET, socket.AF_INET6):
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def allow_many_sockets() -> None:
+    """Raise this process's limit of open files, often 1024, as far as it may."""
+    with contextlib.suppress(ImportError, ValueError, OSError):
+        import resource
+
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
 class Connection:
     """A connection that one thread uses and closes, and that any thread may interrupt.
 
@@ -47,7 +62,7 @@ class Connection:
     ) -> None:
         self._closing = threading.Lock()
         try:
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            send_at_once(connected)
             if tls is not None:
                 connected = tls.wrap_socket(
                     connected, peer is None, do_handshake_on_connect=False, server_hostname=peer

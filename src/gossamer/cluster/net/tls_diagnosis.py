@@ -12,20 +12,28 @@ import ssl
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.expiry import expired
+from gossamer.cluster.net.proxy import connect_by_proxy
+from gossamer.errors import ConfigError
 
 
 async def tls_fault(
-    address: str, credentials: Credentials | None, timeout_s: float, peer: str = COORDINATOR
+    address: str,
+    credentials: Credentials | None,
+    timeout_s: float,
+    peer: str = COORDINATOR,
+    proxy: str | None = None,
 ) -> str | None:
-    """Return what is wrong with the certificates for a connection; None if nothing is found."""
+    """Return what is wrong with the certificates or the proxy; None if nothing is found."""
     if credentials is not None and (cause := expired(credentials.ends)):
         return cause
     try:
-        if await _greeted(address, credentials, timeout_s, peer):
+        if await _greeted(address, credentials, timeout_s, peer, proxy):
             return _wants_tls(address) if credentials is None else None
         # gRPC closes silently on a refused certificate. So does an exiting process, but only once.
-        if await _greeted(address, credentials, timeout_s, peer):
+        if await _greeted(address, credentials, timeout_s, peer, proxy):
             return None
+    except ConfigError as error:
+        return str(error)
     except ssl.SSLCertVerificationError as error:
         renew = "; renew it with `gossamer certs --extend`, and restart its process"
         advice = renew if "expired" in error.verify_message else ""
@@ -45,14 +53,18 @@ async def tls_fault(
 
 
 async def _greeted(
-    address: str, credentials: Credentials | None, timeout_s: float, peer: str
+    address: str, credentials: Credentials | None, timeout_s: float, peer: str, proxy: str | None
 ) -> bool:
     """Return whether the server sends data after seeing our certificate. Raises `OSError`."""
     host, port = split_address(address)
     async with asyncio.timeout(timeout_s):
-        reader, writer = await asyncio.open_connection(
-            host, port, ssl=_context(credentials), server_hostname=peer
-        )
+        tls = _context(credentials)
+        if proxy is None:
+            opening = asyncio.open_connection(host, port, ssl=tls, server_hostname=peer)
+        else:
+            through = await asyncio.to_thread(connect_by_proxy, proxy, address, timeout_s)
+            opening = asyncio.open_connection(sock=through, ssl=tls, server_hostname=peer)
+        reader, writer = await opening
         try:
             return bool(await reader.read(1))
         except ConnectionError:

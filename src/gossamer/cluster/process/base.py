@@ -25,6 +25,7 @@ from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.wait_log import WaitLog
+from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.remote import Home, UrlCopy
@@ -179,12 +180,16 @@ class Process(Participant):
             stack.push_async_callback(self._leave_folder)  # when the others were told of the end
             where, credentials = self._link.coordinator, self._link.credentials
             self._client = Client(
-                where, credentials=credentials, keepalive_s=self.job.settings.keepalive_s
+                where,
+                credentials=credentials,
+                keepalive_s=self.job.settings.keepalive_s,
+                proxy=self._link.proxy,
             )
             stack.push_async_callback(self._client.close)
             await self._open(stack)
             stack.push_async_callback(self._close)
             await self._join()
+            self._transport.open_tunnels()
             self.summary = summary = await self._run_tasks()
             if failure := summary.get("failure"):
                 raise RunFailed(failure)
@@ -335,6 +340,7 @@ class Process(Participant):
             num_syncers=self.job.method.num_syncers,
             copier=self._copier,
             ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
+            tunnels=self._tunnel_settings(),
             warn=self._warn,
         )
         name = f"{self.role} {self.index}"
@@ -343,6 +349,18 @@ class Process(Participant):
             self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})
         )
         self._address = await self._transport.start()
+
+    def _tunnel_settings(self) -> TunnelSettings | None:
+        """Return the settings of tunnels; None without certificates, when all are on one host."""
+        if self._link.credentials is None:
+            return None
+        return TunnelSettings(
+            self._link.coordinator,
+            self._link.credentials,
+            keepalive_s=self.job.settings.keepalive_s,
+            patience_s=self.job.settings.deadline_s,
+            proxy=self._client.proxy,
+        )
 
     def _use_folder(self, home: Home, name: str, *, stem: str) -> Path:
         """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""

@@ -2,8 +2,8 @@
 
 gRPC's Python layer copies each byte several times, in the event loop. So the stream of a large
 payload carries only a manifest (`pieces`), and the bytes go from memory to memory in threads, over
-a second port (`lender`, `fetcher`). Where that port cannot be reached, the message is sent again in
-chunks, and so are the next ones to that peer.
+a second port (`lender`, `fetcher`). Where that port cannot be reached, even by a tunnel, the
+message is sent again in chunks, and so are the next ones to that peer.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from typing import Protocol
 from torch import Tensor
 
 from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
-from gossamer.cluster.net.revocations import host_name
 from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
 from gossamer.cluster.transport.fetcher import Fetch
 from gossamer.cluster.transport.pieces import DataPort, Manifest
@@ -132,7 +131,8 @@ class DataPath:
 
     def _open_port(self) -> DataPort:
         port = split_address(self.address)[1]
-        if self._advertise is not None and split_address(self._advertise)[1] != port:
+        is_forwarded = self._advertise is not None and split_address(self._advertise)[1] != port
+        if is_forwarded and self.ends.tunnels is None:
             raise Refused(Reason.UNREACHABLE, f"only {self._advertise} is forwarded to it")
         try:
             return self.ends.open_port(*self._hosts())
@@ -172,7 +172,7 @@ class DataPath:
         """Allocate a payload, and begin to fetch it. Raises `Refused`."""
         self._check_addresses(manifest)
         try:
-            fetcher = self.ends.fetcher()
+            self.ends.fetcher()
         except OSError as error:
             raise Refused(Reason.UNREACHABLE, f"TLS cannot be set up: {error}") from None
         payload = new_payload(header)
@@ -180,7 +180,7 @@ class DataPath:
         dtype = header.dtype if header.traffic.is_checked else None
         fetch = Fetch(manifest.token, memory_of(payload), dtype, _setter(is_over))
         ranges = ranges_of(manifest, header.dtype.itemsize, Placement.of([payload.numel()], [0]), 0)
-        fetcher.start(fetch, ranges, host_name(route.name, route.edition))
+        self.ends.start(fetch, ranges, route.server)
         return Arrival(manifest, payload, fetch, is_over)
 
     def _check_addresses(self, manifest: Manifest) -> None:

@@ -26,10 +26,14 @@ import grpc
 from grpc import aio
 from torch import Tensor
 
+from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import Credentials, peer_name, protected_address
 from gossamer.cluster.net.channels import new_server
 from gossamer.cluster.net.revocations import newer_editions
 from gossamer.cluster.net.sockets import Dial, dial_tcp
+from gossamer.cluster.relay.protocol import TunnelSettings
+from gossamer.cluster.relay.server import RelayService
+from gossamer.cluster.relay.tunnels import Tunnels
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.ends import DataEnds
@@ -52,6 +56,7 @@ from gossamer.sharding import ShardGroup
 
 _log = logging.getLogger(__name__)
 _RPCS_MAX = 4096
+_TUNNELS_MAX = 1024
 _STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
 _SERVER_STOP_S = 0.5
 
@@ -74,6 +79,7 @@ class GrpcTransport(Transport, Mail):
         ranks: of the site whose first process this is, which needs a `copier`. Large payloads go
             from and to them, as `ShardedTensor`s.
         dial: opens the connections of the data path.
+        tunnels: lead to and from peers that cannot be dialled, after `open_tunnels`.
         warn: tells the user of a problem that only slows the run.
 
     Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
@@ -96,6 +102,7 @@ class GrpcTransport(Transport, Mail):
         copier: Copier | None = None,
         ranks: ShardGroup | None = None,
         dial: Dial = dial_tcp,
+        tunnels: TunnelSettings | None = None,
         warn: Callable[[str], object] = _log.warning,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
@@ -123,7 +130,9 @@ class GrpcTransport(Transport, Mail):
         self._editions: dict[str, int] = {}
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
-        ends = DataEnds(credentials, self._limits, self._up, self._down, dial)
+        self._advertise = advertise
+        self._tunnels = None if tunnels is None else Tunnels(tunnels, warn)
+        ends = DataEnds(credentials, self._limits, self._up, self._down, dial, self._tunnels)
         if ranks is None:
             self._data_path = DataPath(worker, ends, advertise, warn)
         else:
@@ -146,8 +155,12 @@ class GrpcTransport(Transport, Mail):
 
     # ------------------------------------------------------------------------------ start and end
 
-    async def start(self) -> str:
-        """Start listening and return "host:port". Raises `ConfigError` if that is not free."""
+    async def start(self, relay: RelayService | None = None) -> str:
+        """Start listening and return "host:port". Raises `ConfigError` if that is not free.
+
+        Args:
+            relay: to serve at the same port.
+        """
         check(self._server is None, "a transport is started once")
         receiver = Receiver(
             self.worker,
@@ -176,17 +189,26 @@ class GrpcTransport(Transport, Mail):
             self._credentials,
             limits.keepalive,
             largest_bytes=FRAME_BYTES_MAX,
-            connections=limits.connections_max,
+            connections=limits.connections_max + (0 if self._tunnels is None else _TUNNELS_MAX),
             streams=limits.streams_max + _STREAMS_SLACK,
             calls=_RPCS_MAX,
             handshake_s=limits.header_timeout,
             carries_payload=True,
         )
+        for service in self._tunnels, relay:
+            if service is not None:
+                server.add_generic_rpc_handlers((service.handlers(),))
         self._data_path.address = address
         await server.start()
         self._server = server
         self._link_watcher = asyncio.get_running_loop().create_task(self._watch_links())
         return address
+
+    def open_tunnels(self) -> None:
+        """Let peers that cannot dial this process reach it, now that it is a member of the run."""
+        if self._tunnels is not None:
+            local = reachable(self._data_path.address)
+            self._tunnels.start(self._advertise or local, local)
 
     async def close(self, grace_s: float) -> None:
         """Wait at most `grace_s` for messages in flight, then close all connections.
@@ -214,7 +236,11 @@ class GrpcTransport(Transport, Mail):
             await peer.close()
         if self._server is not None:
             await self._server.stop(_SERVER_STOP_S)
+        if self._tunnels is not None:
+            self._tunnels.stop_dialling()
         await self._data_path.close()
+        if self._tunnels is not None:
+            await self._tunnels.close()
 
     async def _watch_links(self) -> None:
         """Fail the waits for messages from workers to which there is no connection.
@@ -264,7 +290,8 @@ class GrpcTransport(Transport, Mail):
         protected_address(address, self._credentials)
         peer = self._peer(worker)
         peer.process_id = NO_PROCESS_ID
-        if peer.address != address:
+        # What a search has found out about an earlier process must not count against this one.
+        if peer.address != address or peer.path != "direct" or peer.why_unreached():
             peer.address = address
             peer.chunks_until = 0.0
             self._spawn(peer.close())
@@ -379,7 +406,9 @@ class GrpcTransport(Transport, Mail):
     def _peer(self, worker: int) -> Route:
         if worker not in self._peers:
             name = self._name_of(worker)
-            self._peers[worker] = Route(worker, name, self._credentials, self._limits)
+            self._peers[worker] = Route(
+                worker, name, self._credentials, self._limits, self._tunnels
+            )
             self._peers[worker].edition = self._editions.get(name, 0)
         return self._peers[worker]
 

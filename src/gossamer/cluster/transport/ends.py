@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 from torch import Tensor
 
-from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.net.addresses import join_address, reachable
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sockets import Dial, dial_tcp
-from gossamer.cluster.transport.fetcher import ByteRange, Fetcher
+from gossamer.cluster.relay.dialer import Target
+from gossamer.cluster.relay.protocol import Server
+from gossamer.cluster.relay.tunnels import Tunnels
+from gossamer.cluster.transport.fetcher import ByteRange, Fetch, Fetcher
 from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -26,6 +30,7 @@ class DataEnds:
 
     Args:
         up, down: the limiters of its link.
+        tunnels: lead to and from ports that cannot be dialled; None: nothing does.
 
     Attributes:
         port: where peers find the lender, once it is open.
@@ -36,6 +41,7 @@ class DataEnds:
     up: RateLimiter
     down: RateLimiter
     dial: Dial = dial_tcp
+    tunnels: Tunnels | None = None
     port: DataPort | None = None
     _lender: Lender | None = None
     _fetcher: Fetcher | None = None
@@ -47,6 +53,9 @@ class DataEnds:
             if self.port is None:
                 lender = self._lender = Lender(host, self.credentials, self.limits, self.up)
                 self.port = DataPort(join_address(public_host, lender.port), lender.port_id)
+                if self.tunnels is not None:
+                    local = reachable(join_address(host, lender.port))
+                    self.tunnels.offer(self.port.address, local, lender.port_id)
             return self.port
 
     @property
@@ -62,6 +71,17 @@ class DataEnds:
                 keepalive_s = self.limits.keepalive
                 self._fetcher = Fetcher(self.credentials, keepalive_s, self.down, self.dial)
             return self._fetcher
+
+    def start(self, fetch: Fetch, ranges: Sequence[ByteRange], peer: Server) -> None:
+        """Begin to fetch from the data ports of the peer that has this gRPC server."""
+
+        def dial_to(port: DataPort) -> Dial:
+            if (tunnels := self.tunnels) is None or not peer.address:
+                return self.dial
+            target = Target.of_data_port(peer, port.address, port.port_id)
+            return lambda _, timeout_s: tunnels.dial(target, timeout_s)
+
+        self.fetcher().start(fetch, ranges, peer.tls_name, dial_to)
 
     @property
     def is_open(self) -> bool:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import torch
@@ -177,11 +177,18 @@ class Fetcher:
         self._growths: dict[tuple[DataPort, str], Growth] = {}  # the last one used comes last
         self._lock = threading.Lock()
 
-    def start(self, fetch: Fetch, ranges: Sequence[ByteRange], peer: str) -> None:
+    def start(
+        self,
+        fetch: Fetch,
+        ranges: Sequence[ByteRange],
+        peer: str,
+        dial_to: Callable[[DataPort], Dial] | None = None,
+    ) -> None:
         """Begin to fill the memory of `fetch`, which `ranges` cover.
 
         Args:
             peer: the name that the certificate at the ports must have.
+            dial_to: returns what opens the connections to a port, in place of `dial`.
         """
         pieces: dict[DataPort, list[_Piece]] = {}
         for part in ranges:
@@ -195,7 +202,9 @@ class Fetcher:
             for port in pieces:
                 growth = self._growths[port, peer] = self._growths.pop((port, peer), Growth())
                 if (port, peer) not in self._pools:
-                    self._pools[port, peer] = _Pool(port, peer, self._settings, growth)
+                    dial = self._settings.dial if dial_to is None else dial_to(port)
+                    settings = replace(self._settings, dial=dial)
+                    self._pools[port, peer] = _Pool(port, peer, settings, growth)
             while len(self._growths) > _PORTS_MAX:
                 del self._growths[next(iter(self._growths))]
             for pool in self._pools.values():

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from gossamer.cluster.transport.data_path import Arrival
 from gossamer.cluster.transport.limits import Limits
@@ -19,6 +21,13 @@ from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PeerLost, che
 from gossamer.runtime.mailbox import Incoming, Key, Mailbox
 
 _CONTROL_UNTAKEN = 16 << 20
+
+
+class RetryWait(NamedTuple):
+    """How long to wait for a sender's retry, and whether to wait so long once more."""
+
+    seconds: float
+    is_extended: Callable[[], bool]
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -60,6 +69,34 @@ class IncomingMessage(Incoming):
         if self.arrival is not None:
             self.arrival.fetch.cancel()
         self.payload = self.arrival = None
+
+    def await_retry(self, patience: RetryWait, fail: Callable[[CommError], None]) -> None:
+        """Note that its stream broke, and call `fail` unless another one is opened in time."""
+        self.stop = None
+        if not self.is_coming:
+            return
+
+        def expire() -> None:
+            if patience.is_extended():
+                self.await_retry(patience, fail)
+            else:
+                why = f"the connection from worker {self.key[0]} broke and did not come back"
+                fail(LinkFailed(why))
+
+        self.expiry = asyncio.get_running_loop().call_later(patience.seconds, expire)
+
+    def resume(self) -> None:
+        """Note that its sender has opened another stream for it."""
+        self.cancel_expiry()
+        if (stop := self.stop) is not None:  # its old stream is not known to be dead yet
+            self.stop = None
+            stop()
+
+    def cancel_expiry(self) -> None:
+        """Wait for no retry any more."""
+        if self.expiry is not None:
+            self.expiry.cancel()
+            self.expiry = None
 
 
 class Inbox(Mailbox[IncomingMessage]):
@@ -110,10 +147,7 @@ class Inbox(Mailbox[IncomingMessage]):
         if entry.error is not None:
             raise refusal_of(entry)
         if entry.is_coming:
-            self._cancel_expiry(entry)
-            if (stop := entry.stop) is not None:  # its old stream is not known to be dead yet
-                entry.stop = None
-                stop()
+            entry.resume()
         return entry
 
     async def admit(self, entry: IncomingMessage, patience_s: float) -> bool:
@@ -166,21 +200,16 @@ class Inbox(Mailbox[IncomingMessage]):
         if not (entry.is_coming or entry.state == "arrived"):
             return
         super().fail(entry, error)
-        self._cancel_expiry(entry)
+        entry.cancel_expiry()
         if entry.admitted is not None and not entry.admitted.done():
             entry.admitted.set_result(None)
         if (stop := entry.stop) is not None:
             entry.stop = None
             stop()
 
-    def broken(self, entry: IncomingMessage, patience_s: float) -> None:
-        """Note that a message's stream broke; the sender may retry within `patience_s`."""
-        entry.stop = None
-        if entry.is_coming:
-            loop = asyncio.get_running_loop()
-            sender = entry.key[0]
-            error = LinkFailed(f"the connection from worker {sender} broke and did not come back")
-            entry.expiry = loop.call_later(patience_s, self.fail, entry, error)
+    def broken(self, entry: IncomingMessage, patience: RetryWait) -> None:
+        """Note that a message's stream broke; the sender may retry."""
+        entry.await_retry(patience, partial(self.fail, entry))
 
     def withdraw(self, header: Header) -> bool:
         """Withdraw a message for its sender: unless it was taken already, it never will be.
@@ -203,11 +232,6 @@ class Inbox(Mailbox[IncomingMessage]):
         if waiter is not None and not waiter.done():
             waiter.set_exception(error)
         return False
-
-    def _cancel_expiry(self, entry: IncomingMessage) -> None:
-        if entry.expiry is not None:
-            entry.expiry.cancel()
-            entry.expiry = None
 
     def _release(self, entry: IncomingMessage) -> None:
         """Drop an entry's payload, and let other messages use its room."""

@@ -1,19 +1,20 @@
 """Letters over gRPC: those that a process has received, and those that it is sending.
 
 See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a note;
-checks, chunks and checksum are the same. If a stream breaks, the received part of its letter is
-dropped, and the sender starts over for as long as it would retry a message.
+checks, chunks and checksum are the same. If a stream breaks, the sender retries as with a message.
+A lent payload is fetched on meanwhile; one in chunks starts over.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from functools import partial
 
 from torch import Tensor
 
 from gossamer.cluster.transport.copier import Copy
-from gossamer.cluster.transport.inbox import IncomingMessage, refusal_of
+from gossamer.cluster.transport.inbox import IncomingMessage, RetryWait, refusal_of
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import Header, Reason, Refused
@@ -60,7 +61,12 @@ class LetterInbox(Letterbox):
         if tag.step < newest_step:
             raise self._late()
         if (other := self._coming.get(header.message_id)) is not None:
+            if other.arrival is not None and header.retry and other.key == entry.key:
+                other.resume()
+                return other
             self.fail(other, Refused(Reason.WITHDRAWN, f"worker {sender} sends it anew"))
+        for older in [e for e in self._coming.values() if e.expiry and _key(e) == key]:
+            self.fail(older, self._late())
         if newest_step < 0 and self.count_keys(sender) >= _KEYS_MAX:
             raise Refused(Reason.CROWDED, f"too many kinds of letters from worker {sender}")
         untaken = self.untaken_bytes(sender)
@@ -130,8 +136,11 @@ class LetterInbox(Letterbox):
             entry.stop = None
             stop()
 
-    def broken(self, entry: IncomingMessage, patience_s: float) -> None:
-        """Fail a letter whose stream broke."""
+    def broken(self, entry: IncomingMessage, patience: RetryWait) -> None:
+        """Note that a letter's stream broke, or that its sender has given it up."""
+        if entry.arrival is not None:  # or a long one would never pass a proxy that ends streams
+            entry.await_retry(patience, partial(self.fail, entry))
+            return
         entry.stop = None
         self.fail(entry, LinkFailed(f"the connection from worker {entry.key[0]} broke"))
 
@@ -141,6 +150,7 @@ class LetterInbox(Letterbox):
 
     def _forget(self, entry: IncomingMessage) -> None:
         entry.drop_payload()
+        entry.cancel_expiry()
         if self._coming.get(entry.header.message_id) is entry:
             del self._coming[entry.header.message_id]
 

@@ -12,8 +12,17 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.net.addresses import is_loopback, is_wildcard, network_id, own_host_towards
+from gossamer.cluster.net.addresses import (
+    is_loopback,
+    is_wildcard,
+    network_id,
+    own_host_towards,
+    split_address,
+)
 from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.relay.protocol import Server, TunnelSettings
+from gossamer.cluster.relay.rank_thread import TunnelThread
+from gossamer.cluster.relay.tunnels import PathKind
 from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
 from gossamer.cluster.transport.fetcher import Fetch
 from gossamer.cluster.transport.limits import Limits
@@ -46,6 +55,7 @@ class Rank:
         host, public_host: where the first process listens, and where peers connect to it.
         is_beside_first: it is on the machine of the first process.
         rate: of the whole site, in bytes per second each way; None: unlimited.
+        thread: runs its tunnels; None in the first process, and without tunnels.
     """
 
     ends: DataEnds
@@ -53,22 +63,42 @@ class Rank:
     public_host: str
     is_beside_first: bool
     rate: float | None
+    thread: TunnelThread | None = None
+    sources: dict[int, str] = field(default_factory=dict)  # of the fetches: names of peers
     fetches: dict[int, Fetch] = field(default_factory=dict)  # by number
     stopwatches: dict[int, _Stopwatch] = field(default_factory=dict)  # of those
 
     def open_port(self, peer_host: str) -> DataPort:
-        """Return the data port. Raises `OSError`.
+        """Return the data port. Raises `OSError`."""
+        if self.ends.port is not None:
+            return self.ends.port
+        return self.ends.open_port(*self.hosts(peer_host))
 
-        On another machine than the first process it is in the network that this one listens in, or
-        if that is any, in the one that leads to a peer.
+    def hosts(self, peer_host: str) -> tuple[str, str]:
+        """Return where this rank listens, and where peers connect to it. Raises `OSError`.
+
+        On another machine than the first process that is in the network that this one listens in,
+        or if that is any, in the one that leads to a peer.
         """
-        if self.is_beside_first or self.ends.port is not None:
-            return self.ends.open_port(self.host, self.public_host)
+        if self.is_beside_first:
+            return self.host, self.public_host
         own = own_host_towards(peer_host if is_wildcard(self.host) else self.host)
-        return self.ends.open_port(own, own)
+        return own, own
+
+    def start_tunnels(self, settings: TunnelSettings) -> None:
+        """Let this rank reach ports that it cannot dial, and be reached."""
+        self.thread = TunnelThread(settings, *self.hosts(split_address(settings.relay)[0]))
+        self.ends.tunnels = self.thread.tunnels
+
+    def path_of(self, number: int) -> PathKind:
+        """Return the path by which a fetch is made."""
+        tunnels = self.ends.tunnels
+        return "direct" if tunnels is None else tunnels.kind_of(self.sources[number])
 
     def close(self) -> None:
         """End all connections."""
+        if self.thread is not None:
+            self.thread.close()
         self.ends.close()
 
 
@@ -81,7 +111,7 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
     if name in group.kept:
         return
     is_beside_first = network_id() == first["network"]
-    if not is_beside_first and is_loopback(first["host"]):
+    if not is_beside_first and is_loopback(first["host"]) and first["tunnels"] is None:
         raise ConfigError(f"the site has several machines, and listens at {first['host']} only")
     credentials = None
     if first["certificate"] is not None:
@@ -89,7 +119,10 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
     rate = first["rate"]
     up, down = (RateLimiter(None if rate is None else rate / group.size) for _ in range(2))
     ends = DataEnds(credentials, Limits(**first["limits"]), up, down)
-    group.kept[name] = Rank(ends, first["host"], first["public_host"], is_beside_first, rate)
+    rank = Rank(ends, first["host"], first["public_host"], is_beside_first, rate)
+    if credentials is not None and first["tunnels"] is not None:
+        rank.start_tunnels(TunnelSettings(credentials=credentials, **first["tunnels"]))
+    group.kept[name] = rank
 
 
 @on_ranks
@@ -116,7 +149,7 @@ def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) ->
     dtype: torch.dtype = message["dtype"]
     source = Placement.of(manifest.lengths, manifest.ranks)
     placement = source.for_ranks(len(manifest.ports), group.size)
-    fetcher = rank.ends.fetcher()
+    rank.ends.fetcher()
     try:
         local = returned_memory(placement.local_numel(group.rank) * dtype.itemsize).view(dtype)
     except (OSError, RuntimeError) as error:
@@ -126,7 +159,9 @@ def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) ->
     own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked, stopwatch.stop)
     if own.is_over:  # no part of the payload is this rank's
         stopwatch.stop()
-    fetcher.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), message["peer"])
+    peer = Server(**message["peer"])
+    rank.sources[number] = peer.holder
+    rank.ends.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), peer)
     return LocalShard(placement, local)
 
 
@@ -148,7 +183,7 @@ def poll(
     for number in numbers:
         if number in rank.fetches:
             rank.fetches.pop(number).cancel()
-            del rank.stopwatches[number]
+            del rank.stopwatches[number], rank.sources[number]
     limiters = rank.ends.up, rank.ends.down
     if rank.rate is not None:
         for limiter, count in zip(limiters, sharers, strict=True):
@@ -168,6 +203,7 @@ def _state_of(rank: Rank, number: int) -> dict[str, Any]:
         "moved_bytes": fetch.moved_bytes,
         "lasted_s": rank.stopwatches[number].seconds(),
         "error": error,
+        "path": rank.path_of(number),
     }
 
 

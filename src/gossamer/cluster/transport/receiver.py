@@ -21,7 +21,7 @@ from gossamer.cluster.net.channels import caller_of, common_name_of
 from gossamer.cluster.net.revocations import why_revoked
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import Arrival, DataPath
-from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, refusal_of
+from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, RetryWait, refusal_of
 from gossamer.cluster.transport.letters import LetterInbox
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter, RateLimiter, Watchdog
@@ -156,7 +156,7 @@ class Receiver:
                     await self._refuse(context, box, entry, stream, refusal_of(entry))
         except (asyncio.CancelledError, *RPC_ERRORS) as error:
             if entry is not None and entry.stop == stream.stop:
-                box.broken(entry, self.limits.keepalive)
+                self._await_retry(box, entry)
             if isinstance(error, asyncio.CancelledError):
                 raise
         finally:
@@ -172,6 +172,10 @@ class Receiver:
             return WITHDRAWN
         self.counters.bytes_received += len(request)
         return TAKEN if self._box_of(header).withdraw(header) else WITHDRAWN
+
+    def _await_retry(self, box: Box, entry: IncomingMessage) -> None:
+        route = self.route_to(entry.header.sender)
+        box.broken(entry, RetryWait(self.limits.keepalive, route.is_restored_soon))
 
     def _box_of(self, header: Header) -> Box:
         return self.inbox if header.note is None else self.mailbox
@@ -420,7 +424,7 @@ class Receiver:
         if entry is not None and entry.stop == stream.stop:
             entry.stop = None
             if refused.reason in _RETRIED:
-                box.broken(entry, self.limits.keepalive)
+                self._await_retry(box, entry)
             else:
                 box.fail(entry, error_of(refused.reason, str(refused)))
         await self._reply(context, Reply("refused", reason=refused.reason, text=str(refused)))

@@ -3,14 +3,14 @@
 A ping waits behind payload, so only connections without payload are judged by pings. A transfer has
 failed when no payload has moved to or from its peer for the keepalive and the peer does not answer
 pings, or after four keepalives. (The simulator has no queues, and fails a transfer after one
-keepalive.)
+keepalive.) The time in which a path to the peer is sought, or its relay is away, does not count.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine
-from typing import Literal
 
 import grpc
 from grpc import aio
@@ -19,6 +19,10 @@ from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, STALL_KEEPALIVES, open_channel
 from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import host_name
+from gossamer.cluster.relay.detour import Detour
+from gossamer.cluster.relay.dialer import Target
+from gossamer.cluster.relay.protocol import Server
+from gossamer.cluster.relay.tunnels import PathKind, Tunnels, worst_path
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.throughput import Throughput
@@ -32,10 +36,13 @@ EAGER_BYTES_MAX = 4 << 20
 class Route:
     """The connections to one peer: one for payload, and one for small control messages.
 
+    Args:
+        tunnels: lead to a peer that cannot be dialled; None: nothing does.
+
     Attributes:
         name: in the peer's certificate.
         address: the peer's; None: not known yet.
-        path: how the peer is reached: by TCP, in a gRPC stream to one of the two, or by a relay.
+        ranks_path: the worst path by which other ranks of this site reach it.
         edition: of the peer's certificate; those before it are revoked.
         process_id: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
@@ -47,14 +54,19 @@ class Route:
     """
 
     def __init__(
-        self, worker: int, name: str, credentials: Credentials | None, limits: Limits
+        self,
+        worker: int,
+        name: str,
+        credentials: Credentials | None,
+        limits: Limits,
+        tunnels: Tunnels | None = None,
     ) -> None:
         self.worker = worker
         self.name = name
         self._credentials = credentials
         self._limits = limits
         self.address: str | None = None
-        self.path: Literal["direct", "tunnel", "relayed"] = "direct"
+        self.ranks_path: PathKind = "direct"
         self.edition = 0
         self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
@@ -66,24 +78,82 @@ class Route:
         self.received = Meter()
         self.achieved = Throughput()
         self._channels: dict[bool, aio.Channel] = {}
+        self._tunnels = tunnels
+        self._detour: Detour | None = None
+        self._was_dialled = False  # then it fails as it would without tunnels
+        self._sought_at = -math.inf
+
+    @property
+    def path(self) -> PathKind:
+        """Return how the peer is reached; the worst way, if its ports or the ranks differ."""
+        own = "direct" if self._tunnels is None else self._tunnels.kind_of(self.name)
+        return worst_path([own, self.ranks_path])
+
+    @property
+    def server(self) -> Server:
+        """Return the peer's gRPC server."""
+        return Server(address=self.address or "", tls_name=host_name(self.name, self.edition))
 
     def channel(self, control: bool) -> aio.Channel | None:
         """Return an open or opening connection; None if no address is known."""
         if self.address is None:
             return None
+        if self._tunnels is not None and self._detour is None:
+            target = Target.of_server(self.server)
+            self._detour = Detour(self._tunnels, target, self._is_ready, self._leave_channels)
+        detour = None if self._detour is None else self._detour.address
         if control not in self._channels:
             if control:
                 connect_s = CONNECT_KEEPALIVES * self._limits.keepalive
                 self._connects_until = asyncio.get_running_loop().time() + connect_s
             self._channels[control] = open_channel(
-                self.address,
+                detour or self.address,
                 host_name(self.name, self.edition),
                 self._credentials,
                 self._limits.keepalive,
                 largest_bytes=FRAME_BYTES_MAX,
                 carries_payload=not control,
             )
+        if self._detour is not None and detour is None and not self._is_ready():
+            self._detour.seek()
         return self._channels[control]
+
+    def _is_ready(self) -> bool:
+        """Return whether any channel is connected."""
+        ready = grpc.ChannelConnectivity.READY
+        is_ready = any(channel.get_state() is ready for channel in self._channels.values())
+        self._was_dialled |= is_ready and not self._has_detour
+        return is_ready
+
+    @property
+    def _has_detour(self) -> bool:
+        return self._detour is not None and self._detour.address is not None
+
+    @property
+    def may_be_stranger(self) -> bool:
+        """Return whether somebody else may answer at the peer's address, if that is private."""
+        return not self._has_detour and self._is_sought()
+
+    def _is_sought(self) -> bool:
+        """Return whether there is no connection only because a path or a relay is waited for."""
+        if self._detour is None or self._detour.failure is not None or self.own_expiry():
+            return False
+        if not self._has_detour:
+            return not self._is_ready() and not self._was_dialled
+        control = self.channel(True)
+        assert control is not None
+        return control.get_state(try_to_connect=True) is not grpc.ChannelConnectivity.READY
+
+    def is_restored_soon(self) -> bool:
+        """Return whether a path to the peer is waited for, or was within the keepalive."""
+        return asyncio.get_running_loop().time() - self._restored_at < self._limits.keepalive
+
+    @property
+    def _restored_at(self) -> float:
+        if self._is_sought():
+            self.channel(True)  # which begins the next search
+            self._sought_at = asyncio.get_running_loop().time()
+        return max(self._sought_at, -math.inf if self._detour is None else self._detour.opened_at)
 
     def is_connected(self) -> bool:
         """Return whether the worker is connected, or has no known address; ask for a connection."""
@@ -118,19 +188,33 @@ class Route:
 
     @property
     def _moved_at(self) -> float:
-        return max(self.sent.moved_at, self.received.moved_at)
+        return max(self.sent.moved_at, self.received.moved_at, self._restored_at)
 
     def own_expiry(self) -> str | None:
         """Return the expiry that keeps this process from connecting; None if there is none."""
         return None if self._credentials is None else expired(self._credentials.ends)
 
+    def why_unreached(self) -> str | None:
+        """Return what is known to keep this process from connecting; None if nothing is."""
+        return self.own_expiry() or (None if self._detour is None else self._detour.failure)
+
     def close(self) -> Coroutine[None, None, None]:
         """Detach the connections now, and return a coroutine that closes them and their streams."""
+        detour, self._detour = self._detour, None
+        self._was_dialled = False
+        return _close(self._detach(), detour)
+
+    def _leave_channels(self) -> Coroutine[None, None, None]:
+        return _close(self._detach(), None)
+
+    def _detach(self) -> list[aio.Channel]:
         channels = list(self._channels.values())
         self._channels = {}
-        return _close(channels)
+        return channels
 
 
-async def _close(channels: list[aio.Channel]) -> None:
+async def _close(channels: list[aio.Channel], detour: Detour | None) -> None:
     for channel in channels:
         await channel.close()
+    if detour is not None:
+        await detour.close()

@@ -250,10 +250,10 @@ class Sending:
                     trouble = verdict.text  # it may not know yet that we are back
                 except _Broken as broken:
                     trouble = str(broken)
-                    if broken.permanent:
+                    if broken.permanent and not self._route.may_be_stranger:
                         raise LinkFailed(
                             f"worker {self._route.worker} is not whom our certificates expect, or "
-                            f"does not trust ours: {self._route.own_expiry() or trouble}"
+                            f"does not trust ours: {self._route.why_unreached() or trouble}"
                         ) from None
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _BACKOFF_MAX_S)
@@ -284,7 +284,7 @@ class Sending:
     def _failure(self, trouble: str) -> str:
         return (
             f"nothing moved from worker {self.header.sender} to worker {self._route.worker} for "
-            f"{self._sender.keepalive_s:g} s: {self._route.own_expiry() or trouble}"
+            f"{self._sender.keepalive_s:g} s: {self._route.why_unreached() or trouble}"
         )
 
     async def _attempt(self) -> Reply:

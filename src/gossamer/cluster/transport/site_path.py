@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer import sharding
 from gossamer.cluster.net.addresses import network_id, split_address
-from gossamer.cluster.net.revocations import host_name
+from gossamer.cluster.relay.tunnels import worst_path
 from gossamer.cluster.transport import ranks
 from gossamer.cluster.transport.data_path import Arrival, DataPath, Loan, Waiting
 from gossamer.cluster.transport.ends import DataEnds
@@ -46,6 +46,7 @@ class _SiteFetch:
     """The fetches of all ranks for one payload; implements `Fetching`."""
 
     cancel: Callable[[], None]
+    route: Route
     moved_bytes: int = 0
     lasted_s: float = 0.0
     error: Refused | None = None
@@ -105,6 +106,9 @@ class SitePath(DataPath):
             work = partial(self._group.call, ranks.lend, self._name, payload, loan)
             answers = await self._on_ranks(work, waiting)
             ports = tuple(DataPort(address, bytes.fromhex(id_)) for address, id_ in answers)
+            if self.ends.tunnels is not None:
+                for port in ports:
+                    self.ends.tunnels.forward(port.address, port.port_id)
             lengths, owners = payload.placement.lengths.tolist(), payload.placement.ranks.tolist()
             manifest = Manifest(token, ports, tuple(lengths), tuple(owners), is_confirmed=True)
             if len(pack_manifest(manifest)) > FRAME_BYTES_MAX:
@@ -142,14 +146,14 @@ class SitePath(DataPath):
             "manifest": pack_manifest(manifest).hex(),
             "dtype": header.dtype,
             "is_checked": header.traffic.is_checked,
-            "peer": host_name(route.name, route.edition),
+            "peer": route.server.model_dump(),
         }
 
         def begin() -> Tensor:
             flat = sharding.call(self._group, ranks.fetch, self._name, number, message)
             return flat.view(header.shape)
 
-        fetch = _SiteFetch(partial(self._end_fetch, number))
+        fetch = _SiteFetch(partial(self._end_fetch, number), route)
         try:
             payload = await self._on_ranks(begin, waiting)
         except BaseException:  # mostly a cancellation; some ranks may have begun
@@ -211,6 +215,7 @@ class SitePath(DataPath):
                 "folder": None if credentials is None else str(credentials.folder),
                 "rate": self._rate,
                 "limits": asdict(self.ends.limits),
+                "tunnels": None if self.ends.tunnels is None else self.ends.tunnels.settings.dump(),
             }
             self._group.call(ranks.set_up, self._name, first)
             self._is_set_up = True
@@ -266,6 +271,7 @@ class SitePath(DataPath):
         fetch = self._fetches[number]
         fetch.moved_bytes = sum(part["moved_bytes"] for part in parts)
         fetch.lasted_s = max(part["lasted_s"] for part in parts)
+        fetch.route.ranks_path = worst_path(part["path"] for part in parts)
         errors = [part["error"] for part in parts if part["error"] is not None]
         if errors:
             reason, text = errors[0]

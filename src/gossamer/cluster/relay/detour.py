@@ -1,0 +1,98 @@
+"""A detour for gRPC channels, which dial by themselves: a local port that leads to a peer's."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+from collections.abc import Awaitable, Callable
+
+from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.relay.dialer import DIRECT, Target
+from gossamer.cluster.relay.pipes import Tasks
+from gossamer.cluster.relay.protocol import NoPath, ServerAway
+from gossamer.cluster.relay.tunnels import Tunnels
+
+_HEAD_START_S = 0.25  # in which a near peer is connected, so that nothing is sought
+
+
+class Detour:
+    """The search for another path to a peer's gRPC server, and the local port for that path.
+
+    Args:
+        is_connected: returns whether a direct channel is connected after all.
+        on_open: called when `address` has been set; what it returns is awaited.
+
+    Attributes:
+        address: the local port's, for channels to dial; None while they dial the peer.
+        failure: why the last search has found no path, unless it has only missed a relay.
+        opened_at: the time at which a path was last found or opened.
+    """
+
+    def __init__(
+        self,
+        tunnels: Tunnels,
+        target: Target,
+        is_connected: Callable[[], bool],
+        on_open: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._tunnels = tunnels
+        self._target = target
+        self._is_connected = is_connected
+        self._on_open = on_open
+        self._tasks = Tasks()
+        self._task: asyncio.Task[None] | None = None
+        self.address: str | None = None
+        self.failure: str | None = None
+        self.opened_at = -math.inf
+
+    def seek(self) -> None:
+        """Look for a path, unless the direct channel connects soon."""
+        if self._task is None or self._task.done():
+            self._task = self._tasks.start(self._seek())
+
+    async def close(self) -> None:
+        """Close the local port."""
+        await self._tasks.close()
+
+    async def _seek(self) -> None:
+        await asyncio.sleep(min(_HEAD_START_S, self._tunnels.settings.keepalive_s / 8))
+        if self._is_connected():
+            return
+        try:
+            path = await self._tunnels.find(self._target)
+        except NoPath as error:
+            self._note(error)
+            return
+        if path == DIRECT:
+            self.failure = "it can be dialled, but does not take the connection"
+        elif not self._is_connected():
+            self._note(None)
+            await self._serve()
+
+    async def _serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.setblocking(False)
+            self.address = join_address(*server.getsockname())
+            await self._on_open()
+            while True:
+                try:
+                    self._tasks.start(self._connect((await loop.sock_accept(server))[0]))
+                except OSError:  # the caller has left, or there are no file descriptors
+                    await asyncio.sleep(0.05)
+
+    async def _connect(self, local: socket.socket) -> None:
+        try:
+            await self._tunnels.connect(self._target, local)
+        except NoPath as error:
+            self._note(error)
+        else:
+            self._note(None)
+
+    def _note(self, error: NoPath | None) -> None:
+        if error is None:
+            self.failure = None
+            self.opened_at = asyncio.get_running_loop().time()
+        elif not isinstance(error, ServerAway):
+            self.failure = str(error)

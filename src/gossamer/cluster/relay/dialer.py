@@ -1,0 +1,226 @@
+"""The outbound side of a process's tunnels: finds the best path to a port, and opens it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from ssl import SSLContext
+from typing import Any, Literal, NamedTuple
+
+from grpc import StatusCode, aio
+
+from gossamer.cluster.net.addresses import split_address
+from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, caller_of, cancellable
+from gossamer.cluster.relay.listener import PortListener
+from gossamer.cluster.relay.pipes import CalledPipe, Pipe, ServedPipe, SocketPipe, Tasks
+from gossamer.cluster.relay.protocol import (
+    RELAY,
+    TUNNEL,
+    Call,
+    CallBackRequest,
+    Context,
+    MemberPort,
+    NoPath,
+    Server,
+    ServerAway,
+    TunnelSettings,
+    failure_of,
+    packed,
+    request_of,
+)
+
+_NEAR_KEEPALIVES = 1.5  # in which a path without a relay must open; dropped packets cost so much
+
+
+class Target(NamedTuple):
+    """A port to reach, and the gRPC server of its owner."""
+
+    port: MemberPort
+    server: Server
+
+    @classmethod
+    def of_server(cls, server: Server) -> Target:
+        """Return the port of a member's gRPC server."""
+        return cls(MemberPort(owner=server.holder, address=server.address), server)
+
+    @classmethod
+    def of_data_port(cls, server: Server, address: str, port_id: bytes) -> Target:
+        """Return a data port of the member that has `server`."""
+        return cls(MemberPort(owner=server.holder, address=address, port_id=port_id.hex()), server)
+
+
+class Path(NamedTuple):
+    """A way to a port: dialling it, its owner's server, a call back by a relay, or that relay."""
+
+    kind: Literal["direct", "server", "callback", "relay"]
+    relay: Server | None = None
+
+
+DIRECT = Path("direct")
+
+
+@dataclass(eq=False)
+class _Awaited:
+    """A call back that is awaited."""
+
+    owner: str
+    answer: asyncio.Future[ServedPipe] = field(default_factory=asyncio.Future)
+
+
+class Dialer:
+    """Opens connections to the ports of peers, and remembers their paths.
+
+    Args:
+        on_path: called when a target has got another path.
+
+    Attributes:
+        address: at which peers may try to dial this process's server.
+        paths: the last one that worked, by target.
+    """
+
+    def __init__(
+        self,
+        settings: TunnelSettings,
+        listener: PortListener,
+        on_path: Callable[[Target, Path], None],
+    ) -> None:
+        self._settings = settings
+        self._listener = listener
+        self._on_path = on_path
+        self._awaited: dict[str, _Awaited] = {}  # by ticket
+        self.address = ""
+        self.paths: dict[Target, Path] = {}
+
+    async def open(self, target: Target) -> tuple[Path, Pipe]:
+        """Return a connection by the path that worked last, or by the best. Raises `NoPath`."""
+        if (path := self.paths.get(target)) is not None:
+            with contextlib.suppress(NoPath):
+                return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
+        path = await self.find(target)
+        return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
+
+    async def find(self, target: Target) -> Path:
+        """Try all paths at the same time, and return the best one that works.
+
+        Raises `NoPath`, or `ServerAway` if no relay could say that there is none.
+        """
+        relays = self._listener.relays
+        paths = [DIRECT, Path("server")]
+        paths += [Path(kind, relay) for kind in ("callback", "relay") for relay in relays]
+        tasks = Tasks()
+        try:
+            trials = [tasks.start(self._try(DIRECT, target))]
+            await asyncio.wait(trials, timeout=self._settings.keepalive_s / 4)
+            if not trials[0].done() or trials[0].result() is not None:
+                trials += [tasks.start(self._try(path, target)) for path in paths[1:]]
+            errors = []
+            for path, trial in zip(paths, trials, strict=False):
+                if (error := await trial) is None:
+                    if self.paths.get(target) != path:
+                        self.paths[target] = path
+                        self._on_path(target, path)
+                    return path
+                errors.append(error)
+        finally:
+            await tasks.close()
+        is_away = all(isinstance(error, ServerAway) for error in errors[-len(relays) :])
+        raise (ServerAway if is_away else NoPath)(f"{errors[0]}; by the relay at {errors[-1]}")
+
+    async def accept(self, _: Any, context: Context) -> None:
+        """Handle a call back."""
+        call = await request_of(await context.read(), Call, context)
+        awaited, caller = self._awaited.get(call.ticket), caller_of(context)
+        if awaited is None or caller is None or caller.name != awaited.owner:
+            await context.abort(StatusCode.NOT_FOUND, "nobody waits for this tunnel")
+        pipe = ServedPipe(context)
+        await pipe.write(b"")
+        if self._awaited.pop(call.ticket, None) is awaited:
+            awaited.answer.set_result(pipe)
+            await pipe.serve()
+
+    async def _try(self, path: Path, target: Target) -> NoPath | None:
+        """Return why a path does not work; None if it does."""
+        keepalives = CONNECT_KEEPALIVES if path.kind == "relay" else _NEAR_KEEPALIVES
+        try:
+            if path == DIRECT:
+                await self._shake_hands(target)
+            else:
+                await (await self._open_by(path, target, keepalives)).close()
+        except NoPath as error:
+            return error
+        return None
+
+    @cached_property
+    def _tls(self) -> SSLContext:
+        context = self._settings.credentials.for_socket(accepts=False)
+        context.set_alpn_protocols(["h2"])
+        return context
+
+    async def _shake_hands(self, target: Target) -> None:
+        """Check that the port's owner answers: a private address may be somebody else's here."""
+        host, port = split_address(target.port.address)
+        try:
+            async with asyncio.timeout(_NEAR_KEEPALIVES * self._settings.keepalive_s):
+                _, writer = await asyncio.open_connection(
+                    host, port, ssl=self._tls, server_hostname=target.server.tls_name
+                )
+        except (OSError, UnicodeError) as error:
+            raise NoPath(f"{target.port.address}: {str(error) or 'no answer'}") from None
+        writer.transport.abort()
+
+    async def _open_by(self, path: Path, target: Target, keepalives: float) -> Pipe:
+        """Open a connection within so many keepalives. Raises `NoPath`."""
+        port, settings = target.port, self._settings
+        try:
+            async with asyncio.timeout(keepalives * settings.keepalive_s):
+                if path == DIRECT:
+                    return await SocketPipe.to(port.address)
+                if path.relay is None:
+                    return await CalledPipe.to(target.server, f"/{TUNNEL}/Connect", port, settings)
+                if path.kind == "callback":
+                    return await self._be_called_back(path.relay, port)
+                return await CalledPipe.to(path.relay, f"/{RELAY}/Connect", port, settings)
+        except NoPath:
+            raise
+        except (OSError, UnicodeError) as error:
+            where = (path.relay or port).address
+            raise ServerAway(f"{where}: {str(error) or 'no answer'}") from None
+
+    async def _be_called_back(self, relay: Server, port: MemberPort) -> Pipe:
+        if not self._settings.may_dial(self.address):
+            raise NoPath(f"other machines cannot dial {self.address}")
+        ticket = uuid.uuid4().hex
+        awaited = self._awaited[ticket] = _Awaited(port.owner)
+        request = CallBackRequest(port=port, address=self.address, ticket=ticket)
+        asking = asyncio.create_task(self._ask(relay, request))
+        try:
+            either: list[asyncio.Future[Any]] = [asking, awaited.answer]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if not awaited.answer.done():
+                raise asking.result()
+            return awaited.answer.result()
+        except asyncio.CancelledError:
+            if awaited.answer.done():
+                await awaited.answer.result().close()
+            raise
+        finally:
+            self._awaited.pop(ticket, None)
+            asking.cancel()
+
+    async def _ask(self, relay: Server, request: CallBackRequest) -> NoPath:
+        """Ask for a call back, and return the error for the case that none comes."""
+        while True:
+            method: Any = self._listener.channel(relay).unary_unary(f"/{RELAY}/CallBack")
+            try:
+                with cancellable():
+                    await method(packed(request), wait_for_ready=True)
+                return NoPath(f"{request.port.owner} cannot dial {request.address}")
+            except aio.AioRpcError as error:
+                if not isinstance(failure := failure_of(error, relay), ServerAway):
+                    return failure
+            # Or a connection that a proxy has just ended would make a relayed path look best.
+            await asyncio.sleep(self._settings.keepalive_s / 16)

@@ -1,0 +1,248 @@
+"""One process's tunnels, as its transport uses them: for gRPC channels, and for sockets."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import logging
+import socket
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Literal, get_args
+
+import grpc
+
+from gossamer.cluster.net.sockets import dial_tcp
+from gossamer.cluster.relay.dialer import DIRECT, Dialer, Path, Target
+from gossamer.cluster.relay.listener import PortListener
+from gossamer.cluster.relay.pipes import Pipe, SocketPipe, Tasks, splice
+from gossamer.cluster.relay.protocol import TUNNEL, MemberPort, NoPath, ServerAway, TunnelSettings
+
+PathKind = Literal["direct", "tunnel", "relayed"]  # the best first
+
+_REVIEW_S = 600.0  # after which a better path is sought for what is relayed
+_FLUSH_S = 1.0  # for the last answers of a process that ends
+_log = logging.getLogger(__name__)
+
+
+def worst_path(kinds: Iterable[PathKind]) -> PathKind:
+    """Return the worst kind of path; "direct" if there is none."""
+    return max(kinds, key=get_args(PathKind).index, default="direct")
+
+
+class Tunnels:
+    """The tunnels of one process. For the thread of its event loop, unless a method says otherwise.
+
+    Args:
+        warn: tells the user of slower paths, and of waits.
+    """
+
+    _loop: asyncio.AbstractEventLoop
+
+    def __init__(
+        self, settings: TunnelSettings, warn: Callable[[str], object] = _log.warning
+    ) -> None:
+        self.settings = settings
+        self._warn = warn
+        self._tasks, self._copies = Tasks(), Tasks()
+        self._is_review_due = asyncio.Event()
+        self._listener = PortListener(settings, self._copies, self._is_review_due.set)
+        self._dialer = Dialer(settings, self._listener, self._note_path)
+        self._open: dict[asyncio.Task[None], tuple[Target, Path]] = {}
+        self._kinds: dict[str, dict[bool, PathKind]] = {}  # by owner, and by "is a data port"
+        self._said: set[str] = set()  # membership tests only
+        self._away_since_s: dict[Target, float] = {}
+        self._is_closed = False
+
+    def handlers(self) -> grpc.GenericRpcHandler:
+        """Return the service that this process's gRPC server must have, when that starts."""
+        self._loop = asyncio.get_running_loop()
+        handlers: dict[str, Any] = {
+            "Connect": grpc.stream_stream_rpc_method_handler(self._listener.connect),
+            "Accept": grpc.stream_stream_rpc_method_handler(self._dialer.accept),
+        }
+        return grpc.method_handlers_generic_handler(TUNNEL, handlers)
+
+    def start(self, address: str, local: str | None = None) -> None:
+        """Begin, once this process is a member.
+
+        Args:
+            address: where peers may try to dial that server.
+            local: where this process dials it; None: it serves nothing but tunnels.
+        """
+        if local is not None:
+            self.offer(address, local)
+        self._dialer.address = address
+        self._tasks.start(self._review())
+
+    def offer(self, address: str, local: str, port_id: bytes = b"") -> None:
+        """Let peers reach a port of this process, which it dials itself at `local`. Thread-safe."""
+        self._soon(self._listener.offer, self._own(address, port_id), local)
+
+    def forward(self, address: str, port_id: bytes) -> None:
+        """Let peers reach the data port of another rank through this process's server."""
+        self._listener.forward(self._own(address, port_id))
+
+    def kind_of(self, owner: str) -> PathKind:
+        """Return the worse of the paths to a member's server and data port. Thread-safe."""
+        return worst_path(list(self._kinds.get(owner, {}).values()))
+
+    async def find(self, target: Target) -> Path:
+        """Return the best path to a port. Raises as `connect` does."""
+        with self._waiting_for_relay(target):
+            return await self._dialer.find(target)
+
+    async def connect(self, target: Target, local: socket.socket) -> None:
+        """Join a local socket to a port, or close it.
+
+        Raises `NoPath`, and `ServerAway` for as long as a relay is to be waited for.
+        """
+        near = SocketPipe(local)
+        try:
+            with self._waiting_for_relay(target):
+                path, far = await self._dialer.open(target)
+        except BaseException:
+            await near.close()
+            raise
+        self._splice(near, far, target, path)
+
+    def dial(self, target: Target, timeout_s: float) -> socket.socket:
+        """Return a connection to a port, for another thread than the loop's. Raises `OSError`.
+
+        Args:
+            timeout_s: of a direct connection. Others may take as long as their relay is away.
+        """
+        if self._dialer.paths.get(target) == DIRECT:
+            with contextlib.suppress(OSError):
+                return dial_tcp(target.port.address, timeout_s)
+        result = concurrent.futures.Future[socket.socket | None]()
+
+        def begin() -> None:
+            task = self._tasks.start(self._socket_to(target))
+            task.add_done_callback(lambda done: _pass_on(done, result))
+
+        self._soon(begin)
+        while not self._is_closed:
+            if concurrent.futures.wait([result], timeout=0.1).done:
+                return result.result() or dial_tcp(target.port.address, timeout_s)
+        raise NoPath("this process is shutting down")
+
+    def stop_dialling(self) -> None:
+        """Fail the present and all later calls of `dial`."""
+        self._is_closed = True
+
+    async def close(self) -> None:
+        """Close all tunnels, after those that are ending have sent their last bytes."""
+        self.stop_dialling()
+        await self._tasks.close()
+        await self._listener.close()
+        await self._copies.close(_FLUSH_S)
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    def _own(self, address: str, port_id: bytes) -> MemberPort:
+        return MemberPort(
+            owner=self.settings.credentials.name, address=address, port_id=port_id.hex()
+        )
+
+    def _soon(self, function: Callable[..., None], *args: Any) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(lambda: None if self._is_closed else function(*args))
+
+    async def _socket_to(self, target: Target) -> socket.socket | None:
+        """Return one end of a tunnel; None if the port can be dialled."""
+        while True:
+            try:
+                is_known = self._dialer.paths.get(target, DIRECT) != DIRECT
+                if not is_known and await self.find(target) == DIRECT:
+                    return None
+                theirs, ours = socket.socketpair()
+                try:
+                    await self.connect(target, ours)
+                except BaseException:
+                    theirs.close()
+                    raise
+                return theirs
+            except ServerAway:
+                await asyncio.sleep(self.settings.keepalive_s / 8)
+
+    def _splice(self, near: Pipe, far: Pipe, target: Target, path: Path) -> None:
+        copying = self._copies.start(splice(near, far))
+        self._open[copying] = target, path
+        copying.add_done_callback(self._open.pop)
+
+    @contextlib.contextmanager
+    def _waiting_for_relay(self, target: Target) -> Iterator[None]:
+        """Turn `ServerAway` into `NoPath` when the patience is over, and explain the wait."""
+        patience_s = self.settings.patience_s
+        try:
+            yield
+        except ServerAway as error:
+            is_new = not self._away_since_s
+            since_s = self._away_since_s.setdefault(target, self._loop.time())
+            was_direct = self._dialer.paths.get(target) == DIRECT
+            if was_direct or self._loop.time() - since_s >= patience_s:
+                raise NoPath(str(error)) from None
+            if is_new and target in self._dialer.paths:
+                self._warn(
+                    f"{_spoken(target.port.owner)} is reached through a relay, and none answers "
+                    f"({error}); transfers wait for up to {patience_s:g} s"
+                )
+            raise
+        else:
+            self._away_since_s = {
+                other: since_s
+                for other, since_s in self._away_since_s.items()
+                if other.port.owner != target.port.owner
+            }
+
+    def _note_path(self, target: Target, path: Path) -> None:
+        port = target.port
+        kind: PathKind = "relayed" if path.kind == "relay" else "tunnel"
+        self._kinds.setdefault(port.owner, {})[bool(port.port_id)] = (
+            "direct" if path == DIRECT else kind
+        )
+        if path.kind == "relay" and path.relay is not None:
+            self._say_once(
+                f"{_spoken(port.owner)} is reached through the relay at {path.relay.address}, as "
+                f"neither side can dial the other"
+            )
+        elif path.kind == "server" and port.port_id and self.settings.proxy is None:
+            self._say_once(
+                "data ports of peers cannot be dialled. Large payloads go in tunnels to the port "
+                "that a site's first process listens at, which takes more CPU time; on links above "
+                "about 1 Gbit/s, let the machines of all sites connect to any port of each other"
+            )
+
+    def _say_once(self, message: str) -> None:
+        if message not in self._said:
+            self._said.add(message)
+            self._warn(message)
+
+    async def _review(self) -> None:
+        """Move relayed connections to better paths: now and then, and when a relay has come."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_REVIEW_S):
+                    await self._is_review_due.wait()
+            self._is_review_due.clear()
+            paths = self._dialer.paths
+            servers = {target.server for target, _ in self._open.values()}
+            relayed = [t for t in paths if paths[t].kind == "relay" and t.server in servers]
+            await asyncio.gather(*map(self._dialer.find, relayed), return_exceptions=True)
+            for copying, (target, path) in list(self._open.items()):
+                if path.kind == "relay" and path != paths[target]:
+                    copying.cancel()  # the transport connects again, and loses nothing
+
+
+def _pass_on(done: asyncio.Task[Any], result: concurrent.futures.Future[Any]) -> None:
+    if done.cancelled():
+        result.set_exception(NoPath("this process is shutting down"))
+    elif (error := done.exception()) is not None:
+        result.set_exception(error)
+    else:
+        result.set_result(done.result())
+
+
+def _spoken(name: str) -> str:
+    return name.replace("-", " ")

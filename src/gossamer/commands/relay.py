@@ -1,0 +1,77 @@
+"""`gossamer relay`: a relay on another machine than the coordinator's."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from gossamer.commands.processes import AdvertiseOption, log_with_times, require_cluster_extra
+from gossamer.errors import ConfigError, Interrupted
+from gossamer.utils.shell import print_note
+from gossamer.utils.signals import signals_call
+
+
+def relay(
+    *,
+    join: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the coordinator.")],
+    certs: Annotated[
+        Path,
+        typer.Option(
+            metavar="DIR", help="Folder with the relay's certificate (`gossamer certs --relay`)."
+        ),
+    ],
+    listen: Annotated[
+        str,
+        typer.Option(metavar="HOST:PORT", help="Address at which it listens; it may be port 443."),
+    ],
+    advertise: AdvertiseOption = None,
+) -> None:
+    """Start a relay for sites that accept no connection, in place of the coordinator's own.
+
+    Use it where the coordinator's machine is far away, or its traffic is slow or dear. The run's
+    processes move to it by themselves, and back while it is away. It cannot read or change what it
+    passes on, and ends with the run.
+
+    Examples:
+
+        gossamer relay --join 10.0.0.1:443 --certs certs --listen 10.0.0.8:443
+    """
+    log_with_times()
+    require_cluster_extra()
+    from gossamer.cluster.net.certs import RELAY_NAME, Credentials
+    from gossamer.cluster.net.sockets import allow_many_sockets
+    from gossamer.cluster.relay_process import serve_relay
+
+    if certs.is_dir() and not (certs / f"{RELAY_NAME}.pem").exists():
+        raise ConfigError(
+            f"{certs} has no {RELAY_NAME}.pem; make it with `gossamer certs --out DIR --workers N "
+            f"--extend --relay` where ca-key.pem is, and copy it here with {RELAY_NAME}-key.pem"
+        )
+    credentials = Credentials.load(certs, RELAY_NAME)
+    allow_many_sockets()
+
+    async def work() -> None:
+        serving = asyncio.create_task(
+            serve_relay(
+                join,
+                listen=listen,
+                advertise=advertise,
+                credentials=credentials,
+                on_start=lambda address: print_note(f"relay at {address}"),
+            )
+        )
+
+        def stop() -> None:
+            serving.cancel()
+
+        with signals_call(stop):
+            await asyncio.wait([serving])
+        if serving.cancelled():
+            raise Interrupted("stopped; the coordinator relays until this is started again")
+        serving.result()
+
+    asyncio.run(work())
+    print_note("the run has ended")

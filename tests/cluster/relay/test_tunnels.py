@@ -1,0 +1,159 @@
+"""Messages between sites that accept no connection: by tunnels, relays and proxies."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from pathlib import Path
+
+import pytest
+import torch
+
+from gossamer.cluster.net.certs import issue
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.comm.tags import Tag
+from gossamer.errors import LinkFailed
+from harnesses.relays import Proxy, http_proxy, relayed_sites
+from harnesses.transports import run
+
+SMALL, LARGE = 1000, 1_000_000  # values; large payloads go to a data port
+_steps = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("certs")
+    issue(folder, 3)
+    return folder
+
+
+async def arrives(source: GrpcTransport, target: GrpcTransport, size: int) -> None:
+    tag, values = Tag(f"kind{next(_steps)}", 0), torch.rand(size)
+    sending = source.send(target.worker, tag, values)
+    assert torch.equal(await target.recv(source.worker, tag, 50.0), values)
+    await sending.delivered()
+
+
+async def exchange(ends: list[GrpcTransport]) -> None:
+    pairs = itertools.permutations(ends, 2)
+    await asyncio.gather(*(arrives(*pair, size) for pair in pairs for size in (SMALL, LARGE)))
+
+
+def paths(ends: list[GrpcTransport]) -> dict[tuple[int, int], str]:
+    return {(end.worker, route.worker): route.path for end in ends for route in end.routes}
+
+
+def is_in_chunks(ends: list[GrpcTransport]) -> bool:
+    return any(route.chunks_until for end in ends for route in end.routes)
+
+
+def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(certs: Path) -> None:
+    async def main() -> None:
+        async with relayed_sites(certs) as sites:
+            ends = [await sites.add(), await sites.add_closed(), await sites.add_closed()]
+            await exchange(ends)
+            assert paths(ends) == {
+                (1, 0): "direct",
+                (2, 0): "direct",
+                (0, 1): "tunnel",
+                (0, 2): "tunnel",
+                (1, 2): "relayed",
+                (2, 1): "relayed",
+            }
+            assert not is_in_chunks(ends), sites.warnings
+            assert sorted(line.partition(" is ")[0] for line in sites.warnings) == [
+                "worker 1",
+                "worker 2",
+            ]
+            await sites.stop_relay()  # which the others do not need
+            await asyncio.gather(exchange(ends[:2]), exchange(ends[::2]))
+
+    run(main())
+
+
+def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(certs: Path) -> None:
+    async def main() -> None:
+        async with relayed_sites(certs, keepalive_s=1.0) as sites:
+            ends = [await sites.add_closed(), await sites.add_closed()]
+            await exchange(ends)
+            received = ends[1].counters.bytes_received
+            under_way = asyncio.ensure_future(arrives(*ends, 16 * LARGE))
+            while ends[1].counters.bytes_received < received + LARGE:
+                await asyncio.sleep(0.001)
+            await sites.stop_relay()
+            later = asyncio.ensure_future(exchange(ends))
+            await asyncio.sleep(4.5)
+            assert not later.done() and not ends[0].unreached
+            await sites.start_relay()
+            await asyncio.gather(under_way, later)
+            assert not is_in_chunks(ends)
+            assert any("transfers wait for up to 120 s" in line for line in sites.warnings)
+
+    run(main())
+
+
+@pytest.mark.parametrize("gone", ["relay", "peer"])
+def test_a_transfer_fails_if_its_peer_is_gone_or_the_relay_stays_away(
+    certs: Path, gone: str
+) -> None:
+    async def main() -> None:
+        async with relayed_sites(certs, keepalive_s=0.3) as sites:
+            end = await sites.add_closed(patience_s=1.0 if gone == "relay" else 120.0)
+            peer = await sites.add_closed()
+            await (sites.stop_relay() if gone == "relay" else peer.close(0.0))
+            with pytest.raises(LinkFailed, match=f"by the relay at {sites.address}"):
+                await end.send(1, Tag("x", 0), torch.ones(3)).delivered()
+
+    run(main())
+
+
+def test_a_proxy_that_ends_long_connections_loses_nothing(certs: Path) -> None:
+    async def main() -> None:
+        async with (
+            relayed_sites(certs) as sites,
+            http_proxy(Proxy({sites.address}, cuts_after_bytes=2 << 20)) as proxy,
+        ):
+            ends = [await sites.add_closed(proxy=proxy.url), await sites.add_closed()]
+            await exchange(ends)
+            values = torch.rand(2 * LARGE)  # longer than any connection lasts
+            ends[1].post(0, "state", values, step=1)
+            while (letter := ends[0].poll(1, "state")) is None:
+                await asyncio.sleep(0.01)
+            assert torch.equal(letter.payload, values)
+            assert proxy.cuts >= 2 and proxy.passed_bytes > 2 * 4 * LARGE
+            assert set(paths(ends).values()) == {"relayed"} and not is_in_chunks(ends)
+
+    run(main())
+
+
+def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(certs: Path) -> None:
+    async def main() -> None:
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            far = await asyncio.open_connection("127.0.0.1", inner_port)
+            copy = Proxy(set())._copy
+            await asyncio.gather(copy(reader, far[1]), copy(far[0], writer), return_exceptions=True)
+
+        router = await asyncio.start_server(forward, "127.0.0.2", 0)
+        async with relayed_sites(certs) as sites:
+            behind = await sites.add(advertise=f"127.0.0.2:{router.sockets[0].getsockname()[1]}")
+            inner_port = int(behind._data_path.address.rpartition(":")[2])
+            other = await sites.add_closed()
+            await exchange([behind, other])
+            assert set(paths([behind, other]).values()) == {"tunnel"}
+            assert not is_in_chunks([behind, other])
+            assert ["data ports of peers cannot be dialled" in w for w in sites.warnings] == [True]
+        router.close()
+
+    run(main())
+
+
+def test_another_member_at_a_private_address_is_not_taken_for_the_peer(certs: Path) -> None:
+    async def main() -> None:
+        async with relayed_sites(certs) as sites:
+            first = await sites.add()
+            same_address = await sites.add(advertise=sites.addresses[0])
+            closed = await sites.add_closed()
+            await asyncio.gather(arrives(closed, same_address, SMALL), arrives(closed, first, 3))
+            assert paths([closed]) == {(2, 0): "direct", (2, 1): "relayed"}
+
+    run(main())
