@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from gossamer.cluster.probe import MeasuredLinks
+    from gossamer.cluster.probe.findings import Finding
 
+T = TypeVar("T")
 
 JoinOption = Annotated[
     str | None,
@@ -66,7 +69,8 @@ def probe(
 
     Start it at every site: one listens as worker 0, and the others join it. `gossamer plan` takes
     the file with --link, and a recipe with network = "links.toml". Exits with 3 if two sites cannot
-    reach each other.
+    reach each other. It sends as a run would, which takes a few seconds for each partner nearby and
+    half a minute for a distant one, and says what limits each pair: rate, window or loss.
 
     Examples:
 
@@ -114,7 +118,7 @@ def probe(
         return
     from gossamer.report.tables import stdout_console
 
-    stdout_console().print(_table(measured))
+    stdout_console().print(_table(measured), "", _limits_table(measured))
     print_note(f'written: {out}; for a plan: --link {out}; in a recipe: network = "{out}"')
 
 
@@ -131,27 +135,55 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
     """Write the result as a [network] table with a path for each pair."""
     import tomli_w
 
+    from gossamer.cluster.probe.verdict import verdict_of
     from gossamer.plan.links import network_of_pairs
     from gossamer.report.run_folder import write_file
-    from gossamer.utils.units import WITH_UNITS, parse_duration
+    from gossamer.utils.units import WITH_UNITS
 
     rates = [[float(f"{rate * 8:.3g}") / 8 for rate in row] for row in measured.rates]
-    # Read from text, as a recipe is: only such a number is written back as it was, "5.1ms".
-    latencies = [[parse_duration(f"{1e3 * s:.3g}ms") for s in row] for row in measured.latencies]
-    network = network_of_pairs(rates, latencies)
+    findings = measured.findings
+    startups = _matrix(measured, lambda found: found.startup_s, 0.0)
+    network = network_of_pairs(
+        rates,
+        _rounded(measured.latencies),
+        startups=_rounded(startups) if findings else None,
+        limits=_matrix(measured, lambda found: verdict_of(found).limit, None),
+        relayed=[pair for pair, found in findings.items() if found.path == "relayed"],
+    )
     table = network.model_dump(exclude_unset=True, exclude_none=True, context=WITH_UNITS)
     addresses = "".join(f"# worker {i}: {a}\n" for i, a in enumerate(measured.addresses))
     text = f"# Measured by `gossamer probe`, each pair by itself.\n{addresses}\n"
     write_file(out, text + tomli_w.dumps({"network": table}))
 
 
+def _matrix(measured: MeasuredLinks, value: Callable[[Finding], T], other: T) -> list[list[T]]:
+    """Return a value of each pair's finding, and `other` where there is none."""
+    sites = range(len(measured.addresses))
+    findings = measured.findings
+    return [[value(findings[i, j]) if (i, j) in findings else other for j in sites] for i in sites]
+
+
+def _rounded(seconds: list[list[float]]) -> list[list[float]]:
+    from gossamer.utils.units import parse_duration
+
+    # Read from text, as a recipe is: only such a number is written back as it was, "5.1ms".
+    return [[parse_duration(f"{float(f'{1e3 * s:.3g}'):f}ms") for s in row] for row in seconds]
+
+
 def _as_json(measured: MeasuredLinks, out: Path) -> dict[str, Any]:
+    from gossamer.cluster.probe.verdict import verdict_of
+
+    pairs = [
+        {"source": i, "destination": j, **found.model_dump(), **verdict_of(found)._asdict()}
+        for (i, j), found in measured.findings.items()
+    ]
     return {
         "schema_version": 1,
         "file": str(out),
         "addresses": list(measured.addresses),
         "latency_s": measured.latencies,
         "bytes_per_s": measured.rates,
+        "pairs": pairs,
     }
 
 
@@ -166,4 +198,26 @@ def _table(measured: MeasuredLinks) -> Table:
             for j, (rate, latency) in enumerate(zip(rates, latencies, strict=True))
         ]
         rows.append([str(i), *cells])
-    return plain_table("Mbit/s (latency in ms) from row to column", ["worker", *indices], rows)
+    title = "Mbit/s (latency in ms) from row to column"
+    table = plain_table(title, ["worker", *indices], rows)
+    table.min_width = len(title)
+    return table
+
+
+def _limits_table(measured: MeasuredLinks) -> Table:
+    """Return a line for each pair with what limits it, and below them what the user can do."""
+    from gossamer.cluster.probe.verdict import verdict_of
+    from gossamer.report.tables import plain_table
+
+    rows = []
+    advice: dict[str, None] = {}
+    for (i, j), found in measured.findings.items():
+        verdict = verdict_of(found)
+        advice |= dict.fromkeys(verdict.advice)
+        rows.append([f"{i} to {j}", found.path, str(found.connections or 1), verdict.words])
+    headings = ["pair", "path", "connections", "limit"]
+    title = "What limits each pair"
+    table = plain_table(title, headings, rows, texts=(0, 1, 3), remarks=list(advice))
+    table.width = 80
+    table.columns[-1].ratio = 1  # takes the room that is left
+    return table

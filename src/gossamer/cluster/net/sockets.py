@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.certs import Identity, identity_of
+from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
 Dial = Callable[[str, float], socket.socket]
 """Opens a connection to HOST:PORT within so many seconds. Raises `OSError`."""
@@ -106,6 +107,11 @@ class Connection:
         while rest:
             rest = rest[self.read_some(rest) :]
         return bytes(memory)
+
+    def usage(self) -> TcpUsage | None:
+        """Return what the kernel has counted, in any thread; None if it does not tell."""
+        with self._closing:
+            return tcp_usage(self._socket)
 
     def interrupt(self) -> None:
         """Fail the present and all later reads and writes."""

@@ -275,6 +275,11 @@ class GrpcTransport(Transport, Mail):
         return [self._peers[worker] for worker in sorted(self._peers)]
 
     @property
+    def data_ends(self) -> DataEnds:
+        """Return this process's lender and fetcher."""
+        return self._data_path.ends
+
+    @property
     def data_address(self) -> str | None:
         """Return where peers fetch this process's payloads; None until it has lent one."""
         port = self._data_path.ends.port

@@ -1,0 +1,19 @@
+"""The pairs that measure at the same time: no two of them share a site's link."""
+
+from __future__ import annotations
+
+NO_PARTNER = -1
+
+
+def turns(num_workers: int) -> list[list[int]]:
+    """Return each worker's partner in each turn, -1 for none, so that all pairs meet once."""
+    size = num_workers + num_workers % 2
+    ring = list(range(size))
+    found = []
+    for _ in range(size - 1):
+        partners = [NO_PARTNER] * size
+        for first, second in zip(ring[: size // 2], reversed(ring[size // 2 :]), strict=True):
+            partners[first], partners[second] = second, first
+        found.append([p if p < num_workers else NO_PARTNER for p in partners[:num_workers]])
+        ring = [ring[0], ring[-1], *ring[1:-1]]
+    return found

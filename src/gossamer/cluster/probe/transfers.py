@@ -1,0 +1,254 @@
+"""Measures a path by sending as a run does: large payloads, back to back, both ways at once.
+
+1. Both sites send until the number of connections has settled in both directions, and each has
+   timed what it receives for a while after that: the rate.
+2. On a long path both pause, as for a round's training, and then send for a few seconds. What that
+   takes beyond latency and rate is the startup: the request's round trip, and TCP's slow start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from gossamer.cluster.net.revocations import host_name
+from gossamer.cluster.probe.findings import Finding, TcpEvidence
+from gossamer.cluster.probe.link_speed import ANSWER_S, FIRST_BYTES, measure_link, noise
+from gossamer.cluster.probe.tcp_watch import TcpWatch, Usages
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.cluster.transport.growth import PathState
+from gossamer.cluster.transport.limits import Limits
+from gossamer.comm.context import Transfer
+from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import CONTROL
+from gossamer.errors import PayloadCorrupt
+
+LIMITS = Limits(chunked_max=FIRST_BYTES - 1)
+"""For the probe's transport: also on a thin line its payloads go the way of a run's large ones."""
+
+LONGEST_S = 240.0  # of one measurement
+
+# Durations in round trips, as TCP and the search for the number of connections proceed by those.
+_AHEAD_TRIPS = 16  # under way: a message takes several, and queues lengthen them
+_SETTLE_TRIPS, _SETTLE_LEAST_S = 100, 20.0  # at most; a search has five steps
+_WARM_TRIPS = 8  # for the slow start of the last connections
+_STEADY_TRIPS = 30
+_BURST_TRIPS = 15
+_PAUSE_TRIPS = 3
+_TRIP_MAX_S = 0.5
+_STARTUP_TRIP_LEAST_S = 0.015  # with a shorter one the startup is lost in the noise
+
+_BURSTS = 2
+_PIECES_AHEAD = 8
+_PIECE_BYTES_MAX, _AHEAD_BYTES_MAX = 16 << 20, 256 << 20  # the receiver holds the latter in memory
+_THIN_AHEAD_BYTES, _THIN_AHEAD_S = 4 << 20, 4.0  # a thin line's queue holds many round trips
+_LOOK_S = 0.05
+
+
+async def measure_path(
+    transport: GrpcTransport, peer: int, *, turn: int = 0, seconds: float = 1.0
+) -> Finding:
+    """Measure the path to `peer`, which has to call this function too.
+
+    Args:
+        transport: with `LIMITS`.
+        turn: the number of this measurement; each turn has its own tags.
+        seconds: for which the rate of a short path is timed; a long one takes longer.
+
+    Raises `CommError` where nothing, or not everything, gets through.
+    """
+    return await _Measurement(transport, peer, turn, seconds).run()
+
+
+class _Measurement:
+    """One site's part in measuring one pair."""
+
+    def __init__(self, transport: GrpcTransport, peer: int, turn: int, seconds: float) -> None:
+        self._transport = transport
+        self._peer = peer
+        self._route = next(route for route in transport.routes if route.worker == peer)
+        self._turn = turn
+        self._seconds = seconds
+        self._now = asyncio.get_running_loop().time
+        self._tcp = TcpWatch(self._usages)
+        self._noise = noise(_PIECE_BYTES_MAX)
+        self._late_s: list[float] = []  # after short sleeps
+        self._trip_s = 0.0  # the same at both sites
+
+    async def run(self) -> Finding:
+        own = self._transport.worker
+        first = await measure_link(
+            self._transport, own, self._peer, turn=self._turn, seconds=self._seconds / 2
+        )
+        self._tell("latency", first.latency_s)
+        (peers_latency_s,) = await self._hear("latency", 1)
+        self._trip_s = min(first.latency_s + peers_latency_s, _TRIP_MAX_S)
+        timing = asyncio.ensure_future(self._time_arrivals())
+        following = asyncio.ensure_future(self._follow_departures())
+        await _together(
+            timing,
+            following,
+            self._send("stream", first.rate, until=lambda: timing.done() and following.done()),
+            self._take("stream"),
+        )
+        (rate, connections, connection_rate, is_settled), tcp = following.result()
+        if not rate > 0:
+            raise PayloadCorrupt(f"worker {self._peer} has measured no rate")
+        startup_s = 0.0
+        if self._trip_s >= _STARTUP_TRIP_LEAST_S:
+            lost_s = fmean([await self._burst(f"burst{i}", rate) for i in range(_BURSTS)])
+            startup_s = max(lost_s - 2 * first.latency_s, 0.0)
+        return Finding(
+            latency_s=first.latency_s,
+            rate=rate,
+            startup_s=startup_s,
+            path=self._route.path,
+            connections=round(connections) or None,
+            connection_rate=connection_rate or None,
+            is_settled=bool(is_settled),
+            tcp=tcp,
+            lateness_s=fmean(self._late_s or [0.0]),
+        )
+
+    # ------------------------------------------------------------------------------------ receiving
+
+    async def _time_arrivals(self) -> None:
+        """Wait until the connections from the peer have settled, and tell it the rate from then."""
+        until_s = self._now() + max(_SETTLE_TRIPS * self._trip_s, _SETTLE_LEAST_S)
+        while (path := self._path()) and not path.is_settled and self._now() < until_s:
+            await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(max(_WARM_TRIPS * self._trip_s, self._seconds / 4))
+        self._tell("steady")
+        achieved = self._route.achieved
+        bytes_before = achieved.num_bytes
+        before_s = achieved.seconds
+        await asyncio.sleep(max(_STEADY_TRIPS * self._trip_s, self._seconds))
+        while achieved.num_bytes - bytes_before < 2 * FIRST_BYTES or achieved.seconds == before_s:
+            await asyncio.sleep(_LOOK_S)
+        rate = (achieved.num_bytes - bytes_before) / (achieved.seconds - before_s)
+        if path is None:
+            self._tell("rate", rate, 0, 0, True)
+        else:
+            self._tell("rate", rate, path.connections, path.connection_rate or 0, path.is_settled)
+
+    def _path(self) -> PathState | None:
+        """Return the state of the connections from the peer; None if payloads come in chunks."""
+        name = host_name(self._route.name, self._route.edition)
+        path = self._transport.data_ends.fetcher().path(name)
+        return None if path is None or math.isinf(path.round_trip_s) else path
+
+    async def _take(self, kind: str) -> None:
+        """Receive and drop the peer's payloads, up to the single byte that marks their end."""
+        part = 0
+        while (await self._transport.recv(self._peer, self._tag(kind, part), ANSWER_S)).numel() > 1:
+            part += 1
+
+    # -------------------------------------------------------------------------------------- sending
+
+    async def _follow_departures(self) -> tuple[list[float], TcpEvidence | None]:
+        """Return what the peer has measured of this site's payloads, and the kernel meanwhile."""
+
+        async def look() -> None:
+            while True:
+                self._tcp.look()
+                due_s = self._now() + _LOOK_S
+                await asyncio.sleep(_LOOK_S)
+                self._late_s.append(max(self._now() - due_s, 0.0))
+
+        looking = asyncio.ensure_future(look())
+        try:
+            await self._hear("steady", 0, LONGEST_S)
+            self._tcp.begin_steady()
+            return await self._hear("rate", 4, LONGEST_S), self._tcp.evidence()
+        finally:
+            looking.cancel()
+
+    def _usages(self) -> Usages:
+        ends = self._transport.data_ends
+        connections = [] if ends.port is None else ends.lender.connections()
+        return {each: usage for each in connections if (usage := each.usage()) is not None}
+
+    async def _burst(self, kind: str, rate: float) -> float:
+        """Send for a few seconds after a pause, and return the time beyond that of the bytes."""
+        self._tell(f"before-{kind}")
+        await self._hear(f"before-{kind}", 0, LONGEST_S)
+        await asyncio.sleep(max(_PAUSE_TRIPS * self._trip_s, self._seconds))
+        num_bytes = round(rate * max(_BURST_TRIPS * self._trip_s, 2 * self._seconds))
+        sending = asyncio.ensure_future(self._send(kind, rate, most_bytes=num_bytes))
+        await _together(sending, self._take(kind))
+        sent_bytes, took_s = sending.result()
+        return took_s - sent_bytes / rate
+
+    async def _send(
+        self,
+        kind: str,
+        rate: float,
+        *,
+        until: Callable[[], bool] = lambda: False,
+        most_bytes: float = math.inf,
+    ) -> tuple[int, float]:
+        """Keep the path full, and return the bytes and the seconds until the last had arrived.
+
+        As much is under way as has lately arrived, which grows with the connections.
+
+        Args:
+            rate: the least that is expected.
+        """
+        ahead_s = max(_AHEAD_TRIPS * self._trip_s, self._seconds / 4)
+        least = max(rate * ahead_s, min(rate * _THIN_AHEAD_S * self._seconds, _THIN_AHEAD_BYTES))
+        under_way: deque[tuple[int, Transfer]] = deque()
+        arrived: deque[tuple[float, int]] = deque()  # within `ahead_s`: when, and the bytes
+        began_s = self._now()
+        sent_bytes = part = 0
+        while True:
+            while arrived and arrived[0][0] < self._now() - ahead_s:
+                arrived.popleft()
+            ahead = min(max(least, sum(size for _, size in arrived)), _AHEAD_BYTES_MAX)
+            has_room = len(under_way) < 2 or sum(size for size, _ in under_way) < ahead
+            if has_room and sent_bytes < most_bytes and not until():
+                size = min(ahead / _PIECES_AHEAD, _PIECE_BYTES_MAX, most_bytes - sent_bytes)
+                piece = self._noise[: max(round(size), FIRST_BYTES)]
+                transfer = self._transport.send(self._peer, self._tag(kind, part), piece)
+                under_way.append((piece.nbytes, transfer))
+                sent_bytes += piece.nbytes
+                part += 1
+            elif under_way:
+                num_bytes, transfer = under_way.popleft()
+                await transfer.delivered()
+                arrived.append((self._now(), num_bytes))
+            else:
+                self._transport.send(self._peer, self._tag(kind, part), self._noise[:1])
+                return sent_bytes, self._now() - began_s
+
+    # ---------------------------------------------------------------------------- control messages
+
+    def _tag(self, kind: str, part: int = 0) -> Tag:
+        return Tag(kind, 0, self._turn, segment=part)
+
+    def _tell(self, kind: str, *numbers: float) -> None:
+        payload = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self._transport.send(self._peer, self._tag(kind), payload, traffic=CONTROL)
+
+    async def _hear(self, kind: str, count: int, timeout_s: float = ANSWER_S) -> list[float]:
+        """Return the `count` numbers of the peer's message. Raises `CommError`."""
+        payload = await self._transport.recv(self._peer, self._tag(kind), timeout_s)
+        if payload.shape != (count,) or not bool(((payload >= 0) & payload.isfinite()).all()):
+            raise PayloadCorrupt(f"worker {self._peer} sends something else than its {kind}")
+        return [float(number) for number in payload]
+
+
+async def _together(*works: asyncio.Future[Any] | Coroutine[Any, Any, Any]) -> None:
+    """Wait for all. The first error ends the others, and is raised."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
