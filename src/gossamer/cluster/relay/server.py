@@ -194,8 +194,7 @@ class RelayService:
         assert caller is not None and task is not None
         if caller.edition < self._edition_of(caller.name):
             await self._refuse(context, why_revoked(caller.name))
-        if not self._is_member(caller.name):
-            await self._refuse_stranger(context, caller.name)
+        await self._check_member(context, caller.name)
         if self._counts[caller.name, kind] >= most:
             text = f"{caller.name} has {most} {kind} at this relay, and gets no more"
             await self._refuse(context, text, StatusCode.RESOURCE_EXHAUSTED)
@@ -214,8 +213,7 @@ class RelayService:
         """Call the owner of a port, also one that connects meanwhile."""
         kind = "tunnels for payload" if port.port_id else "tunnels for messages"
         async with self._serving(context, kind, TUNNELS_MAX):
-            if not self._is_member(port.owner):
-                await self._refuse_stranger(context, port.owner)
+            await self._check_member(context, port.owner)
             if call.ticket in self._ringing:
                 await self._refuse(context, "a ticket is used once")
             ringing = self._ringing[call.ticket] = _Ringing(port, call)
@@ -234,7 +232,12 @@ class RelayService:
         age_s = asyncio.get_running_loop().time() - self._began_s
         return age_s < (CONNECT_KEEPALIVES + _ANSWER_KEEPALIVES) * self._keepalive_s
 
-    async def _refuse_stranger(self, context: Context, name: str) -> None:
+    async def _check_member(self, context: Context, name: str) -> None:
+        """Refuse a stranger, after the time in which a relay learns of one that has just joined."""
+        for _ in range(16):
+            if self._is_member(name):
+                return
+            await asyncio.sleep(self._keepalive_s / 32)
         code = StatusCode.UNAVAILABLE if self._is_new else StatusCode.PERMISSION_DENIED
         await context.abort(code, f"{name!r} is no member of this run")
 
