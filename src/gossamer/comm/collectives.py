@@ -256,12 +256,14 @@ class _Attempt:
     async def exchange(self) -> None:
         """Average all segments."""
         count = len(self._pipeline)
-        lag = self._pipeline.lag
-        for index in range(count + lag):
-            if index < count:
-                await self._send_mean(index)
-            if index >= lag:
-                await self._take_means(index - lag)
+        taken = 0
+        for index in range(count):
+            await self._send_mean(index)
+            if index - taken >= self._pipeline.lag:
+                await self._take_means(taken)
+                taken += 1
+        for index in range(taken, count):
+            await self._take_means(index)
 
     async def _send_mean(self, index: int) -> None:
         ctx = self._ctx

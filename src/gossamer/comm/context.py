@@ -206,6 +206,12 @@ class Context(Outlet, Protocol):
         and replays of earlier releases' tapes do it only with long, encoded vectors.
         """
 
+    def bytes_ahead(self) -> int:
+        """Return how many bytes an average should have under way to keep its lines full.
+
+        It follows what the transport has measured, and changes no result. In simulations it is 0.
+        """
+
     def weight(self, worker: int) -> int:
         """Return how much a worker counts in averages: its batch size, or 1 if all are equal."""
 

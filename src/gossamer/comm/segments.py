@@ -26,7 +26,7 @@ SEGMENT_VALUES_MIN = 1024  # no segment is shorter
 SEGMENT_VALUES_MAX = 1 << 22  # rather more segments than longer ones, as several lie in memory
 EQUAL_WORK = "equal_outer_gradients"  # recorded where two workers have trained on the same batches
 _OUTER_GRADIENTS = ("outer", "mix2")  # kinds of what a round's training has changed
-_AHEAD = 2  # segments whose contributions leave before the present one's are there
+_AHEAD = 2  # segments whose contributions leave before the present one's are there, at least
 
 
 def num_segments(numel: int, num_workers: int) -> int:
@@ -45,6 +45,7 @@ class Flight:
     payloads: dict[int, Tensor]  # mine, by owner; kept for error feedback only
     transfers: dict[int, Transfer]  # mine, by owner
     traffic: Traffic
+    sent_bytes: int
     equals: list[bool] = field(default_factory=list)  # whether two contributions were the same
 
     def onto(self, segment: Tensor) -> Flight:
@@ -104,6 +105,7 @@ class Pipeline:
         self.segments = vector.split(count)
         self.flights: list[Flight] = []
         self._equals: list[bool] = []
+        self._ahead = _AHEAD
 
     def __len__(self) -> int:
         return len(self.segments)
@@ -116,15 +118,17 @@ class Pipeline:
         contributions have arrived that left after them, which costs no time.
         """
         is_costly = len(self) > SEGMENTS_MAX and self.segments[0].pieces
-        return _AHEAD + 1 if is_costly or self._ctx.takes_means_early else len(self)
+        return self._ahead + 1 if is_costly or self._ctx.takes_means_early else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:
-        """Send the contributions up to segment `index + _AHEAD`; return the flight of `index`."""
-        for ahead in range(len(self.flights), min(index + _AHEAD + 1, len(self))):
+        """Return the flight of segment `index`, after sending as many more as the lines need."""
+        bytes_ahead = self._ctx.bytes_ahead() if len(self) > _AHEAD + 1 else 0
+        while (ahead := len(self.flights)) < min(index + self._ahead + 1, len(self)):
             tag = self._tag._replace(segment=ahead)
             segment = self.segments[ahead]
             flight = await send_contributions(self._ctx, tag, workers, segment, self._traffic)
             self.flights.append(replace(flight, equals=self._equals))
+            self._ahead = max(self._ahead, bytes_ahead // max(flight.sent_bytes, 1))
         return self.flights[index]
 
     def note_equals(self) -> None:
@@ -158,7 +162,8 @@ async def send_contributions(
                 payloads[owner] = await ctx.compute(chunk.encode, chunk.source)
         transfers[owner] = ctx.send(owner, tag, payloads[owner], traffic)
     kept = {} if vector.residual is None else payloads
-    return Flight(tag, workers, chunks, kept, transfers, traffic)
+    sent_bytes = sum(payload.numel() * payload.dtype.itemsize for payload in payloads.values())
+    return Flight(tag, workers, chunks, kept, transfers, traffic, sent_bytes)
 
 
 async def average_chunk(

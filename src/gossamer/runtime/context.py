@@ -120,6 +120,7 @@ class WorkerContext(Outlet, Mail):
         continues, estimates_tokens, answers_between_steps: see
             `gossamer.comm.syncers.letters.LetterContext`.
         takes_means_early: see `gossamer.comm.context.Context`.
+        needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -129,6 +130,7 @@ class WorkerContext(Outlet, Mail):
     estimates_tokens: bool = True
     answers_between_steps: bool = False
     takes_means_early: bool = False
+    needed_ahead: Callable[[], int] | None = None
 
     def __init__(
         self,
@@ -224,6 +226,10 @@ class WorkerContext(Outlet, Mail):
 
     def _recorded_peers(self, name: str, peers: tuple[int, ...]) -> tuple[int, ...]:
         return peers if self.recorder is None else tuple(self.recorder.record_value((name,), peers))
+
+    def bytes_ahead(self) -> int:
+        needed = 0 if self.needed_ahead is None else self.needed_ahead()
+        return needed if self.recorder is None else self.recorder.record_value(("ahead",), needed)
 
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]

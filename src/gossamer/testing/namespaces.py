@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from gossamer.testing import delay_line
+from gossamer.cluster.net import delay_line
 
 NETWORK = "10.77.0"
 HUB_ADDRESS = f"{NETWORK}.254"

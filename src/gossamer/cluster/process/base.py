@@ -636,4 +636,5 @@ class Process(Participant):
         )
         ctx.answers_between_steps = self._trainer.has_costly_copies
         ctx.takes_means_early = True
+        ctx.needed_ahead = self._transport.bytes_ahead
         return ctx

@@ -22,9 +22,11 @@ from torch import Tensor
 from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
 from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
 from gossamer.cluster.transport.fetcher import Fetch
+from gossamer.cluster.transport.growth import PathState
+from gossamer.cluster.transport.lending import advice_for
 from gossamer.cluster.transport.pieces import DataPort, Manifest
 from gossamer.cluster.transport.route import Route
-from gossamer.cluster.transport.wire import ID_BYTES, Header, Reason, Refused, new_payload
+from gossamer.cluster.transport.wire import ID_BYTES, Advice, Header, Reason, Refused, new_payload
 from gossamer.sharding import Placement
 
 _RETRY_S = 600.0  # after which a data port that was out of reach is offered again
@@ -108,7 +110,8 @@ class DataPath:
 
     def lends(self, header: Header, route: Route) -> bool:
         """Return whether a message's payload is to be lent, and not sent in chunks."""
-        if not self._is_large(header) or asyncio.get_running_loop().time() < route.chunks_until:
+        now = asyncio.get_running_loop().time()
+        if not self._is_large(header, route.lending.factor(now)) or now < route.chunks_until:
             return False
         try:
             self._open_port()
@@ -117,8 +120,8 @@ class DataPath:
             return False
         return True
 
-    def _is_large(self, header: Header) -> bool:
-        return header.num_bytes > self.ends.limits.chunked_max and not header.goes_first
+    def _is_large(self, header: Header, factor: float = 1) -> bool:
+        return header.num_bytes > factor * self.ends.limits.chunked_max and not header.goes_first
 
     async def lend(self, payload: Tensor, route: Route, waiting: Waiting) -> Loan:
         """Lend a payload in host memory to a peer. Raises `Refused`."""
@@ -162,6 +165,18 @@ class DataPath:
             self._warn(message)
 
     # ------------------------------------------------------------------------------------ receiving
+
+    def advice(self, header: Header, route: Route) -> Advice:
+        """Return what to tell the sender of a message that has been accepted."""
+        return advice_for(self._path(route)) if header.is_lent else Advice.NONE
+
+    def bytes_under_way(self, route: Route) -> int:
+        """Return how many bytes from a peer have to be announced, to keep a long path full."""
+        path = self._path(route)
+        return 0 if path is None else path.bytes_under_way
+
+    def _path(self, route: Route) -> PathState | None:
+        return self.ends.path(route.server.tls_name)
 
     def note_chunks(self, header: Header) -> None:
         """Note that a payload arrives in chunks."""

@@ -59,6 +59,8 @@ _RPCS_MAX = 4096
 _TUNNELS_MAX = 1024
 _STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
 _SERVER_STOP_S = 0.5
+_UNDER_WAY_MAX = 1 << 30  # from all peers: enough for 7 Gbit/s at a round trip of 150 ms
+_AHEAD_LEAST = 16 << 20  # for paths that are not measured yet, or only carry chunks
 
 
 class GrpcTransport(Transport, Mail):
@@ -120,7 +122,7 @@ class GrpcTransport(Transport, Mail):
         self._copier = copier
         self.counters = Counters()
         self.process_id = os.urandom(ID_BYTES)
-        self.inbox = Inbox(worker, self._limits)
+        self.inbox = Inbox(worker, self._limits, self._bytes_under_way)
         self.mailbox = LetterInbox(worker, self._limits)
         self.letters = LetterOutbox(self._start_letter)
         self._delay_s = delay_s
@@ -354,6 +356,15 @@ class GrpcTransport(Transport, Mail):
     def weight(self, message: Outgoing) -> int:
         """Return the size of a message in bytes; unlike simulated ones, it is never scaled."""
         return message.num_bytes
+
+    def bytes_ahead(self) -> int:
+        """See `Context.bytes_ahead`. It is a power of two, so that a tape has few changes."""
+        needed = max(sum(map(self._bytes_under_way, self._peers)), _AHEAD_LEAST)
+        return 1 << (needed - 1).bit_length()
+
+    def _bytes_under_way(self, worker: int) -> int:
+        needed = self._data_path.bytes_under_way(self._peer(worker))
+        return min(needed, _UNDER_WAY_MAX // len(self._peers))
 
     def begin_round(self, round_index: int) -> None:
         self.inbox.begin_round(round_index)

@@ -16,6 +16,7 @@ from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.tunnels import Tunnels
 from gossamer.cluster.transport.fetcher import ByteRange, Fetch, Fetcher
+from gossamer.cluster.transport.growth import PathState
 from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -82,6 +83,10 @@ class DataEnds:
             return lambda _, timeout_s: tunnels.dial(target, timeout_s)
 
         self.fetcher().start(fetch, ranges, peer.tls_name, dial_to)
+
+    def path(self, peer: str) -> PathState | None:
+        """See `Fetcher.path`."""
+        return None if self._fetcher is None else self._fetcher.path(peer)
 
     @property
     def is_open(self) -> bool:

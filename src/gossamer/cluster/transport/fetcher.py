@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sockets import Connection, Dial, dial_tcp
-from gossamer.cluster.transport.growth import Growth, PathState, Window
+from gossamer.cluster.transport.growth import AskWindow, ConnectionSearch, PathState
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pieces import (
     BLOCK_BYTES_LEAST,
@@ -42,6 +42,7 @@ _FURTHER_MAX = 128  # connections beyond the first to each port, which the ports
 _PIECE_BYTES = 4 << 20  # for a connection that is alone for good
 _PIECE_BYTES_LEAST = 32 << 10
 _PIECES_OF_WINDOW = 8
+_STEPS_OF_WINDOW, _STEP_BYTES_MAX = 32, 128 << 10  # progress is counted in steps, to save CPU time
 _AHEAD_BYTES, _AHEAD_PIECES = 64 << 20, 256  # that one connection has asked for and not received
 _AHEAD_BYTES_LEAST = 2 << 20  # of a pool: its requests may wait in a deep queue
 _REPLACE_S = 1.0  # before a pool that still has connections replaces one; doubles up to `IDLE_S`
@@ -148,7 +149,7 @@ class _Lane:
     requests: list[bytes] = field(default_factory=list)  # that its thread has yet to write
     missing_bytes: int = 0  # of its pieces
     moved_bytes: int = 0  # so far, including those of a block that is not yet complete
-    window: Window = field(default_factory=Window)
+    window: AskWindow = field(default_factory=AskWindow)
     block_at: float = 0.0  # when it began to wait for the present block
     was_idle: bool = True  # before that block, whose first byte then takes one round trip
 
@@ -174,7 +175,10 @@ class Fetcher:
         tls = None if credentials is None else credentials.for_socket(accepts=False)
         self._settings = _Settings(tls, keepalive_s, limiter, dial)
         self._pools: dict[tuple[DataPort, str], _Pool] = {}
-        self._growths: dict[tuple[DataPort, str], Growth] = {}  # the last one used comes last
+        self._growths: dict[
+            tuple[DataPort, str], ConnectionSearch
+        ] = {}  # the last one used comes last
+        self._latest: dict[str, ConnectionSearch] = {}  # by peer
         self._lock = threading.Lock()
 
     def start(
@@ -200,7 +204,10 @@ class Fetcher:
                 fetch.fail(Refused(Reason.UNREACHABLE, f"more than {_PORTS_MAX} data ports"))
                 return
             for port in pieces:
-                growth = self._growths[port, peer] = self._growths.pop((port, peer), Growth())
+                growth = self._growths[port, peer] = self._growths.pop(
+                    (port, peer), ConnectionSearch()
+                )
+                self._latest[peer] = growth
                 if (port, peer) not in self._pools:
                     dial = self._settings.dial if dial_to is None else dial_to(port)
                     settings = replace(self._settings, dial=dial)
@@ -214,11 +221,8 @@ class Fetcher:
 
     def path(self, peer: str) -> PathState | None:
         """Return what is known of the port of `peer` that was used last; None if there is none."""
-        with self._lock:
-            for (_, name), growth in reversed(self._growths.items()):
-                if name == peer:
-                    return growth.state()
-        return None
+        growth = self._latest.get(peer)
+        return None if growth is None else growth.state()
 
     def close(self) -> None:
         """End all connections and threads."""
@@ -240,7 +244,9 @@ class _Settings:
 class _Pool:
     """The connections to one data port, each with its thread, and the pieces that wait for them."""
 
-    def __init__(self, port: DataPort, peer: str, settings: _Settings, growth: Growth) -> None:
+    def __init__(
+        self, port: DataPort, peer: str, settings: _Settings, growth: ConnectionSearch
+    ) -> None:
         self._port = port
         self._peer = peer
         self._settings = settings
@@ -459,9 +465,12 @@ class _Pool:
             raise ConnectionError(f"a block of {count} bytes where {len(piece.rest)} are missing")
         block = piece.rest[:count]
         filled = 0
+        step = min(int(lane.window.num_bytes / _STEPS_OF_WINDOW), _STEP_BYTES_MAX)
         try:
             while filled < count:
                 more = connection.read_some(block[filled:])
+                while more < step and filled + more < count:
+                    more += connection.read_some(block[filled + more :])
                 filled += more
                 fetch.count_moved(more)
                 lane.moved_bytes += more

@@ -16,8 +16,7 @@ SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time 
 
 _STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
 _GAIN_LEAST = 1.25  # a smaller rise of the rate may be noise
-_FOLLOWS = 0.7  # of its former rate is left to each connection while the line is not yet full
-_RESERVE = 2.0  # times the connections that just fill the line: queues lengthen the round trip
+_HAS_FALLEN, _FALLEN_SAMPLES = 0.8, 2  # of the best rate of a search, so often in a row
 _WARM_ROUND_TRIPS = 6  # TCP's slow start, which is not measured
 _SAMPLE_ROUND_TRIPS = 4
 _SAMPLE_S_LEAST = 0.25
@@ -25,6 +24,7 @@ _SAMPLE_BYTES_LEAST = 1 << 17
 _REVIEW_LEAST, _REVIEW_MAX = 16, 256  # samples between two searches
 
 _AHEAD_ROUND_TRIPS = 4
+_UNDER_WAY_ROUND_TRIPS = 8  # those asked ahead, and a header's and a request's in full queues
 _AHEAD_S_LEAST = 0.1  # a busy process may not read for so long
 
 
@@ -46,8 +46,16 @@ class PathState:
     rate: float | None
     connection_rate: float | None
 
+    @property
+    def bytes_under_way(self) -> int:
+        """Return how many bytes have to be announced and not yet taken, to keep the path full."""
+        if self.rate is None or self.round_trip_s < SHORT_S:
+            return 0
+        hoped = 0.0 if self.is_settled else self.connections * (self.connection_rate or 0.0)
+        return round(_UNDER_WAY_ROUND_TRIPS * self.round_trip_s * max(self.rate, hoped))
 
-class Growth:
+
+class ConnectionSearch:
     """The search for the number of connections that fills a path. It goes on across payloads.
 
     Attributes:
@@ -62,6 +70,7 @@ class Growth:
         self._levels: list[tuple[int, float]] = []  # counts and their rates, in the last search
         self._samples_left = 0  # until the next search; 0 during one
         self._review = _REVIEW_LEAST
+        self._low_samples = 0
         self._warm_s = 0.0
         self._sample_s = 0.0
         self._sample_bytes = 0
@@ -115,28 +124,41 @@ class Growth:
             return
         if self._samples_left == 0:
             self._search(self._rate)
-            return
-        self._samples_left -= 1
-        if self._samples_left == 0:  # paths change; beginning below the count lets it fall too
-            self._levels = []
-            self._use(max(1, self.count // 4))
+        else:
+            self._watch(self._rate)
 
     def _search(self, rate: float) -> None:
-        """Try more connections if the last step has paid in full, or else settle."""
+        """Try more connections if the last step has paid, or else settle."""
         count, before = self._levels[-1] if self._levels else (self.count, 0.0)
         self._levels.append((self.count, rate))
-        follows = rate / self.count >= _FOLLOWS * before / count
-        if follows and self.count < CONNECTIONS_MAX:
+        has_paid = rate >= _GAIN_LEAST * before
+        if has_paid and self.count < CONNECTIONS_MAX:
             factor = 4 if self.count < _STEPS_OF_FOUR_UNTIL else 2
             self._use(min(factor * self.count, CONNECTIONS_MAX))
-        elif count == 1 and rate < _GAIN_LEAST * before:
+            return
+        self._samples_left = _REVIEW_MAX
+        if count == 1:
             self._samples_left = self._review  # soon at first: a busy moment may have misled it
             self._review = min(2 * self._review, _REVIEW_MAX)
-            self._use(1)
-        else:
-            filling = max(rate, before) / (self._connection_rate() or rate)
-            self._samples_left = _REVIEW_MAX
-            self._use(min(round(_RESERVE * filling), CONNECTIONS_MAX))
+        if not has_paid:  # a count that has paid is doubled: too few cost far more than too many
+            self._use(min(2 * count, self.count) if len(self._levels) > 2 else count)
+
+    def _watch(self, rate: float) -> None:
+        """Search again if the rate has fallen, and from time to time, as paths change.
+
+        On a lossy path it always falls at first: a new connection's window shrinks loss by loss.
+        """
+        is_low = rate < _HAS_FALLEN * max(best for _, best in self._levels)
+        self._low_samples = self._low_samples + 1 if is_low else 0
+        self._samples_left -= 1
+        if self._low_samples == _FALLEN_SAMPLES:
+            self._levels = []
+            self._samples_left = self._low_samples = 0
+            self._search(rate)
+        elif self._samples_left == 0:
+            self._levels = []
+            self._low_samples = 0
+            self._use(max(1, self.count // 4))  # so the count can fall as well
 
     def _connection_rate(self) -> float | None:
         return max((rate / count for count, rate in self._levels), default=None)
@@ -148,7 +170,7 @@ class Growth:
             self._sample_bytes = 0
 
 
-class Window:
+class AskWindow:
     """The bytes that one connection has received lately, which it may also ask ahead for.
 
     So all connections finish what they have asked for at about the same time, and a slow one does

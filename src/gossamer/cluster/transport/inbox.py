@@ -100,11 +100,18 @@ class IncomingMessage(Incoming):
 
 
 class Inbox(Mailbox[IncomingMessage]):
-    """The messages that peers have sent to one process."""
+    """The messages that peers have sent to one process.
 
-    def __init__(self, worker: int, limits: Limits) -> None:
+    Args:
+        more_room: returns the bytes by which a sender may exceed `Limits.untaken_max`.
+    """
+
+    def __init__(
+        self, worker: int, limits: Limits, more_room: Callable[[int], int] = lambda sender: 0
+    ) -> None:
         super().__init__(worker)
         self._limits = limits
+        self._more_room = more_room
         self._withdrawn: dict[Key, bytes] = {}  # ids of messages whose withdrawal came first
         self._untaken: dict[tuple[int, bool], int] = {}  # bytes by sender and whether control
         self._counts: dict[int, int] = {}  # entries by sender
@@ -167,7 +174,9 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def _has_room(self, entry: IncomingMessage) -> bool:
         untaken = self._untaken.get((entry.key[0], entry.header.goes_first), 0)
-        most = _CONTROL_UNTAKEN if entry.header.goes_first else self._limits.untaken_bytes
+        most: float = _CONTROL_UNTAKEN
+        if not entry.header.goes_first:
+            most = self._limits.untaken_bytes + self._more_room(entry.key[0])
         fits = untaken == 0 or untaken + entry.header.num_bytes <= most
         return fits or entry.key in self._waiting
 

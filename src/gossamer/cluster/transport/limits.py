@@ -17,7 +17,8 @@ class Limits:
     Args:
         payload_max: bytes of the largest payload that is accepted.
         untaken_max: bytes from one peer that are stored before anybody waits for them; more stays
-            with the sender. None: four of the largest payloads, and at least 64 MiB.
+            with the sender. None: four of the largest payloads, and at least 64 MiB. A long path
+            gets more: what has to be under way to keep it full.
         messages_max: messages from one peer that are remembered in a round.
         streams_max: simultaneous messages from one peer.
         connections_max: simultaneous connections to this worker.
@@ -25,7 +26,8 @@ class Limits:
         keepalive: seconds after which a transfer without progress has failed, unless the link is
             only slow (`Route.is_slow`).
         chunked_max: bytes of the largest payload that is sent in chunks over gRPC; larger ones take
-            the data path, which costs a round trip before their first byte.
+            the data path, which costs a round trip before their first byte. What is measured of a
+            path moves this size; see `lending`.
     """
 
     payload_max: float = 8 * 2**30

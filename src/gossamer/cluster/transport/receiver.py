@@ -145,7 +145,8 @@ class Receiver:
                 if entry.is_coming:
                     entry.stop = stream.stop
                     await self._take(box, entry, context, stream, header)
-                await self._reply(context, Reply("accepted"))
+                advice = self.data_path.advice(header, self.route_to(sender))
+                await self._reply(context, Reply("accepted", advice=advice))
             except Refused as refused:
                 await self._refuse(context, box, entry, stream, refused)
             except asyncio.CancelledError:

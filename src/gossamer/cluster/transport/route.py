@@ -23,6 +23,7 @@ from gossamer.cluster.relay.detour import Detour
 from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.tunnels import PathKind, Tunnels, worst_path
+from gossamer.cluster.transport.lending import Lending
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.throughput import Throughput
@@ -47,6 +48,7 @@ class Route:
         process_id: the peer's, as far as it is known.
         eager_bytes: that may still be sent to the peer before it asks for them.
         chunks_until: the time until which large payloads go in chunks, as it could not fetch one.
+        lending: decides which payloads are large.
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: limit the messages in flight, by whether they are control messages.
         sent, received: payload that the peer has confirmed, and that has come from it.
@@ -71,6 +73,7 @@ class Route:
         self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
         self.chunks_until = 0.0
+        self.lending = Lending()
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
         self._connects_until = 0.0  # the control connection, for the first time

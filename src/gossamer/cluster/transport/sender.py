@@ -126,6 +126,7 @@ class Sending:
         self._done.add_done_callback(_mark_read)
         self._watchdog: Watchdog | None = None
         self._is_attempting = False  # a stream is open
+        self._attempted_at = 0.0
         self._begun = self._withdrawing = False
         self.is_written = False  # all bytes have left this process's memory in this attempt
         self._on_written: Callable[[], None] | None = None
@@ -309,10 +310,12 @@ class Sending:
         writer = asyncio.get_running_loop().create_task(self._write(call, header))
         verdict: Reply | None = None
         self._is_attempting = True
+        self._attempted_at = asyncio.get_running_loop().time()
         try:
             verdict = await self._read(call)
             if verdict.kind == "accepted":
                 self._confirm(header.num_bytes)
+                self._learn_from(verdict)
                 self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
             return verdict
         except RPC_ERRORS as error:
@@ -349,6 +352,8 @@ class Sending:
             if reply.kind == "fetched" and self._loan is not None:
                 self._loan.is_read.set()
             if reply.kind == "go":
+                now = asyncio.get_running_loop().time()
+                self._route.lending.note_round_trip(now - self._attempted_at)
                 self._give_back()
                 if self._route.process_id == NO_PROCESS_ID:
                     self._route.process_id = reply.process_id
@@ -360,6 +365,14 @@ class Sending:
                 self._turn.end()  # there is no room for it, but perhaps for one behind it
             self._confirm(reply.num_bytes)
             self._watchdog.feed()
+
+    def _learn_from(self, verdict: Reply) -> None:
+        """Note what an accepted message says about the path."""
+        now = asyncio.get_running_loop().time()
+        if self._is_lent:
+            self._route.lending.note_advice(verdict.advice, now)
+        elif not self._control:
+            self._route.lending.note_chunks(now - self._attempted_at, now)
 
     def _confirm(self, num_bytes: int) -> None:
         """Record that the receiver has `num_bytes` of the payload."""

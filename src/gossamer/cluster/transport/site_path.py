@@ -26,7 +26,7 @@ from gossamer.cluster.transport.data_path import Arrival, DataPath, Loan, Waitin
 from gossamer.cluster.transport.ends import DataEnds
 from gossamer.cluster.transport.pieces import DataPort, Manifest, pack_manifest
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
-from gossamer.cluster.transport.wire import ID_BYTES, Header, Reason, Refused
+from gossamer.cluster.transport.wire import ID_BYTES, Advice, Header, Reason, Refused
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.sharding import ShardedTensor, ShardGroup
 
@@ -91,6 +91,9 @@ class SitePath(DataPath):
 
     # -------------------------------------------------------------------------------------- sending
 
+    def _is_large(self, header: Header, factor: float = 1) -> bool:
+        return super()._is_large(header, min(factor, 1))  # chunks would pass through this process
+
     async def lend(self, payload: Tensor, route: Route, waiting: Waiting) -> Loan:
         if not isinstance(payload, ShardedTensor):
             return await super().lend(payload, route, waiting)
@@ -129,6 +132,13 @@ class SitePath(DataPath):
         return f"worker {route.worker} cannot fetch from the ranks of this site ({why}). {_ADVICE}"
 
     # ------------------------------------------------------------------------------------ receiving
+
+    def advice(self, header: Header, route: Route) -> Advice:
+        advice = super().advice(header, route)
+        return Advice.AS_USUAL if advice is Advice.LEND_LESS else advice
+
+    def bytes_under_way(self, route: Route) -> int:
+        return self._group.size * super().bytes_under_way(route)  # each rank has a path like ours
 
     def note_chunks(self, header: Header) -> None:
         if self._is_large(header):

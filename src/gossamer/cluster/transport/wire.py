@@ -354,6 +354,15 @@ def check_trailer(frame: bytes, checksum: int) -> None:
 # ---------------------------------------------------------------------------------------- replies
 
 
+class Advice(Enum):
+    """Which payloads a receiver would have lent; see `lending`."""
+
+    NONE = 0  # it has not measured the path yet
+    AS_USUAL = 1
+    LEND_MORE = 2  # the path needs several connections
+    LEND_LESS = 3  # one connection fills its thin line
+
+
 @dataclass(frozen=True, slots=True)
 class Reply:
     """A receiver's answer to a message.
@@ -363,6 +372,7 @@ class Reply:
         num_bytes: of the payload that the receiver has; with "go", the offset to send from.
         process_id: the receiver's, with "go".
         reason, text: with "refused".
+        advice: with "accepted".
     """
 
     kind: str
@@ -370,6 +380,7 @@ class Reply:
     process_id: bytes = NO_PROCESS_ID
     reason: Reason = Reason.PROTOCOL
     text: str = ""
+    advice: Advice = Advice.NONE
 
 
 def pack_reply(reply: Reply) -> bytes:
@@ -379,7 +390,7 @@ def pack_reply(reply: Reply) -> bytes:
     if reply.kind == "progress":
         return b"P" + struct.pack(">Q", reply.num_bytes)
     if reply.kind == "accepted":
-        return b"A"
+        return b"A" + bytes([reply.advice.value])
     if reply.kind == "fetched":
         return b"F"
     text = reply.text.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
@@ -394,8 +405,8 @@ def parse_reply(frame: bytes) -> Reply:
         return Reply("go", num_bytes, process_id)
     if kind == b"P" and len(rest) == 8:
         return Reply("progress", struct.unpack(">Q", rest)[0])
-    if kind == b"A" and not rest:
-        return Reply("accepted")
+    if kind == b"A" and len(rest) == 1 and rest[0] < len(Advice):
+        return Reply("accepted", advice=Advice(rest[0]))
     if kind == b"F" and not rest:
         return Reply("fetched")
     if kind == b"R" and 0 < len(rest) <= 1 + REASON_BYTES_MAX:

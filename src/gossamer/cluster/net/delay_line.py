@@ -1,6 +1,6 @@
 """A switch in user space that delays and loses packets, as not every kernel has `netem`.
 
-`namespaces.distant_hosts` runs this file as a program, with the descriptors of its TAP devices. It
+`testing.namespaces.distant_hosts` runs this file as a program, and passes it its TAP devices. It
 ends when its standard input closes. It imports nothing of Gossamer, so that it starts at once.
 """
 
