@@ -123,6 +123,7 @@ class Proxy:
     allowed: set[str]
     password: str | None = None
     cuts_after_bytes: int | None = None
+    leads_to: dict[str, str] = field(default_factory=dict)  # names that only it can resolve
     url: str = ""
     cuts: int = 0
     passed_bytes: int = 0
@@ -136,7 +137,9 @@ class Proxy:
             elif target not in self.allowed:
                 writer.write(b"HTTP/1.0 403 Access violation\r\n\r\n")
             else:
-                far = await asyncio.open_connection(*split_address(target))
+                far = await asyncio.open_connection(
+                    *split_address(self.leads_to.get(target, target))
+                )
                 writer.write(b"HTTP/1.0 200 Connection established\r\n\r\n")
                 await asyncio.gather(self._copy(reader, far[1]), self._copy(far[0], writer))
         writer.close()

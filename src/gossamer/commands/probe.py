@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from gossamer.commands.options import JsonOption, check_ending, print_json
-from gossamer.commands.processes import CertsOption, require_cluster_extra
+from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -55,6 +55,7 @@ def probe(
         str, typer.Option(metavar="HOST:PORT", help="Address at which this site listens.")
     ] = "127.0.0.1:0",
     advertise: AdvertiseOption = None,
+    proxy: ProxyOption = None,
     out: Annotated[
         Path,
         typer.Option(
@@ -72,6 +73,9 @@ def probe(
     reach each other. It sends as a run would, which takes a few seconds for each partner nearby and
     half a minute for a distant one, and says what limits each pair: rate, window or loss.
 
+    Sites that accept no connection leave out --listen. Worker 0 is their relay, so start it where
+    the run's coordinator will be.
+
     Examples:
 
         gossamer probe --workers 3 --listen 10.0.0.1:7700 --certs certs
@@ -80,6 +84,7 @@ def probe(
     """
     require_cluster_extra()
     from gossamer.cluster.net.certs import certified_worker
+    from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.probe import Probe
     from gossamer.deployment import credentials_of
 
@@ -104,9 +109,11 @@ def probe(
         index,
         listen=listen,
         advertise=advertise,
+        proxy=proxy,
         tell=print_note,
         credentials=credentials_of(certs, f"worker-{index}"),
     )
+    allow_many_sockets()
     if join is None:
         measured = asyncio.run(site.lead(workers or 0, partial(_print_join_command, certs)))
     else:
@@ -127,7 +134,7 @@ def _print_join_command(certs: Path | None, address: str) -> None:
         command = gossamer_command("probe", "--join", address, "--index", "1") + " (or 2, 3, ...)"
     else:
         command = gossamer_command("probe", "--join", address, "--certs", str(certs))
-        command += " --listen HOST:PORT, with an address of their own"
+        command += " --listen HOST:PORT, with an address of their own if they accept connections"
     print_note(f"worker 0 listens; the others join with: {command}")
 
 
@@ -191,15 +198,17 @@ def _table(measured: MeasuredLinks) -> Table:
     from gossamer.report.tables import plain_table
 
     indices = [str(index) for index in range(len(measured.addresses))]
+    marks = _matrix(measured, lambda found: "*" * (found.path == "relayed"), "")
+    remarks = ["* relayed by worker 0"] * any(map(any, marks))
     rows = []
     for i, (rates, latencies) in enumerate(zip(measured.rates, measured.latencies, strict=True)):
         cells = [
-            "-" if i == j else f"{8e-6 * rate:,.4g} ({1e3 * latency:.3g})"
+            "-" if i == j else f"{marks[i][j]}{8e-6 * rate:,.4g} ({1e3 * latency:.3g})"
             for j, (rate, latency) in enumerate(zip(rates, latencies, strict=True))
         ]
         rows.append([str(i), *cells])
     title = "Mbit/s (latency in ms) from row to column"
-    table = plain_table(title, ["worker", *indices], rows)
+    table = plain_table(title, ["worker", *indices], rows, remarks=remarks)
     table.min_width = len(title)
     return table
 

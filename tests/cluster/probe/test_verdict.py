@@ -52,6 +52,8 @@ CASES = {
     "relayed": (changed(path(320, 64, 5, **LOSS), path="relayed"), None, None),
     "chunks": (path(100, None, None), None, None),
     "unsettled": (changed(path(100, 4, 25, **WINDOW), is_settled=False), None, None),
+    "one would do": (path(50, 3, 52, **LOSS), "rate", None),
+    "starved": (changed(path(780, 8, 210, **WINDOW), lateness_s=0.1), None, None),
     "short": (path(940, 1, None, 0.002), "rate", None),
     "short, full": (path(94, 1, None, 0.002, loss=0.03, round_trip_s=0.04), "rate", None),
     "short, lossy": (path(20, 1, None, 0.002, loss=0.05), "loss", None),
@@ -79,7 +81,7 @@ def test_the_words_say_what_is_known_and_what_to_do() -> None:
     assert "bbr" in said("loss") and "tcp_wmem" not in said("loss")
     assert said("no counts").startswith("window or loss")
     assert "line of the relay" in said("relayed") and "data port" in said("chunks")
-    assert "idle" in said("thin", lateness_s=0.05) and "idle" not in said("thin")
+    assert "idle" in said("thin", lateness_s=0.02) and "idle" not in said("thin")
 
 
 def test_the_first_connection_is_judged_apart_and_those_to_other_sites_not_at_all() -> None:

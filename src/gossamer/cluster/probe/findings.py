@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import Field
 
+from gossamer.cluster.relay.tunnels import PathKind
 from gossamer.errors import RunFailed
 from gossamer.membership.protocol import Message, Seconds, Short
 
@@ -33,7 +34,7 @@ class Finding(Message):
     latency_s: Seconds  # one way
     rate: Rate  # once under way
     startup_s: Seconds = 0.0  # that a large transfer takes longer after a pause
-    path: Literal["direct", "tunnel", "relayed"] = "direct"
+    path: PathKind = "direct"
     connections: Annotated[int, Field(ge=1)] | None = None  # None: the payloads went in chunks
     connection_rate: Rate | None = None  # the most that one of them has carried
     is_settled: bool = True  # their number

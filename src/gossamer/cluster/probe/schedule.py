@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 NO_PARTNER = -1
 
 
@@ -17,3 +19,16 @@ def turns(num_workers: int) -> list[list[int]]:
         found.append([p if p < num_workers else NO_PARTNER for p in partners[:num_workers]])
         ring = [ring[0], ring[-1], *ring[1:-1]]
     return found
+
+
+def schedule_of(num_workers: int, relayed: Collection[frozenset[int]]) -> list[list[int]]:
+    """Return turns as `turns` does, in which a relayed pair has the link of worker 0 to itself."""
+    schedule = [
+        [NO_PARTNER if frozenset((i, j)) in relayed else j for i, j in enumerate(partners)]
+        for partners in turns(num_workers)
+    ]
+    schedule = [partners for partners in schedule if set(partners) != {NO_PARTNER}]
+    for first, second in sorted(map(sorted, relayed)):
+        schedule.append([NO_PARTNER] * num_workers)
+        schedule[-1][first], schedule[-1][second] = second, first
+    return schedule

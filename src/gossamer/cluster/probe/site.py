@@ -2,7 +2,8 @@
 
 Worker 0 listens, and the others join it. It names the pairs that measure at the same time, so that
 no two of them share a site's link, and collects what they found. Everything is sent by the
-transport of a run, with the same ports and certificates.
+transport of a run, with the same ports and certificates. With certificates worker 0 is also the
+relay, as a run's coordinator is, for the sites that accept no connection.
 """
 
 from __future__ import annotations
@@ -17,12 +18,18 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import Tensor
 
-from gossamer.cluster.net.addresses import dial, is_loopback, reachable, split_address
-from gossamer.cluster.net.certs import Credentials, worker_name
+from gossamer.cluster.net.addresses import dial, is_loopback, join_address, reachable, split_address
+from gossamer.cluster.net.certs import Credentials, protected_address, worker_name
+from gossamer.cluster.net.proxy import checked_proxy, connect_by_proxy
+from gossamer.cluster.net.revocations import read_editions
+from gossamer.cluster.net.sockets import listen_at
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.cluster.probe.findings import Finding, MeasuredLinks
-from gossamer.cluster.probe.schedule import NO_PARTNER, turns
+from gossamer.cluster.probe.link_speed import ANSWER_S
+from gossamer.cluster.probe.schedule import NO_PARTNER, schedule_of
 from gossamer.cluster.probe.transfers import LIMITS, LONGEST_S, measure_path
+from gossamer.cluster.relay.protocol import TunnelSettings
+from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
@@ -37,6 +44,7 @@ _DIAL_S = 5.0
 _GRACE_S = 2.0
 _RUN = "probe"
 _FINDING: TypeAdapter[Finding | None] = TypeAdapter(Finding | None)
+_WORKERS = TypeAdapter(list[int])
 _FINDINGS = TypeAdapter(list[tuple[int, int, Finding]])
 
 Notify = Callable[[str], object]
@@ -50,11 +58,14 @@ class Probe:
         listen: HOST:PORT.
         advertise: where the others reach this site, if that differs.
         credentials: the worker's certificate; None only on this machine.
+        proxy: the URL of an HTTP proxy, for what this site cannot dial itself.
         tell: called with each line of progress.
         seconds: for which the rate of a short path is timed.
 
     Raises `ConfigError`.
     """
+
+    _transport: GrpcTransport
 
     def __init__(
         self,
@@ -65,24 +76,45 @@ class Probe:
         credentials: Credentials | None = None,
         tell: Notify = lambda line: None,
         seconds: float = 1.0,
+        proxy: str | None = None,
     ) -> None:
         self.worker = worker
         self._advertise = advertise
         self._credentials = credentials
         self._notify = tell
         self._seconds = seconds
+        self._listen = listen
+        self._proxy = checked_proxy(proxy)
+        protected_address(listen, credentials)
+        if proxy is not None and credentials is None:
+            raise ConfigError("a proxy is used only with certificates; see `gossamer certs`")
+        if proxy is not None and worker == 0:
+            raise ConfigError(
+                "--proxy: worker 0 of a probe is the one that the others connect to; let a site "
+                "that accepts connections be worker 0"
+            )
+
+    def _make_transport(self, relay: str) -> None:
+        """Make the transport, with tunnels by worker 0 at `relay` if there are certificates."""
+        tunnels = None
+        if self._credentials is not None:
+            tunnels = TunnelSettings(
+                relay, self._credentials, worker_name(0), patience_s=ANSWER_S, proxy=self._proxy
+            )
         self._transport = GrpcTransport(
-            worker,
+            self.worker,
             _RUN,
-            listen=listen,
-            advertise=advertise,
-            credentials=credentials,
+            listen=self._listen,
+            advertise=self._advertise,
+            credentials=self._credentials,
             limits=LIMITS,
-            warn=tell,
+            tunnels=tunnels,
+            warn=self._notify,
         )
 
-    async def _start(self) -> str:
-        address = await self._transport.start()
+    async def _start(self, relay: RelayService | None = None) -> str:
+        address = await self._transport.start(relay)
+        self._transport.open_tunnels()
         return self._advertise or reachable(address)
 
     # ------------------------------------------------------------------------------------- worker 0
@@ -96,8 +128,10 @@ class Probe:
         """
         if not 2 <= num_workers <= WORKERS_MAX:
             raise ConfigError(f"--workers: from 2 to {WORKERS_MAX} sites; got {num_workers}")
+        self._listen = _with_port(self._listen)
+        self._make_transport(reachable(self._listen))
         try:
-            address = await self._start()
+            address = await self._start(self._relay(num_workers))
             on_start(address)
             others = range(1, num_workers)
             joined = await asyncio.gather(*(self._admit(i, address) for i in others))
@@ -105,7 +139,7 @@ class Probe:
             for i in others:
                 self._send(i, "roster", 0, _as_bytes(json.dumps(addresses)))
             findings: dict[tuple[int, int], Finding] = {}
-            schedule = turns(num_workers)
+            schedule = schedule_of(num_workers, await self._relayed_pairs(num_workers))
             for turn, partners in enumerate(schedule):
                 pairs = [f"{i}-{j}" for i, j in enumerate(partners) if i < j]
                 self._notify(f"turn {turn + 1} of {len(schedule)}: pairs {', '.join(pairs)}")
@@ -120,6 +154,26 @@ class Probe:
             return MeasuredLinks.of(addresses, findings)
         finally:
             await self._transport.close(_GRACE_S)
+
+    def _relay(self, num_workers: int) -> RelayService | None:
+        """Return the relay for the probe's sites, which refuses revoked certificates."""
+        if self._credentials is None:
+            return None
+        folder = self._credentials.folder
+        editions = {} if folder is None else read_editions(folder, self._credentials.authority)
+        self._transport.revoke(editions)
+        names = {worker_name(worker) for worker in range(num_workers)}
+        return RelayService(names.__contains__, lambda n: editions.get(n, 0), LIMITS.keepalive)
+
+    async def _relayed_pairs(self, num_workers: int) -> set[frozenset[int]]:
+        """Return the pairs of other sites between which this one has to relay."""
+        await self._find_paths(num_workers)
+        relayed = set()
+        for i in range(1, num_workers):
+            wrong = f"worker {i} sends something else than its paths"
+            peers = _parsed(await self._message_of(i, Tag("paths", 0)), _WORKERS, wrong)
+            relayed |= {frozenset((i, j)) for j in peers if 0 < j < num_workers and j != i}
+        return relayed
 
     async def _admit(self, worker: int, own_address: str) -> str:
         """Wait until a worker has joined, and return its address."""
@@ -150,11 +204,14 @@ class Probe:
         }
 
     async def _report(self, worker: int, turn: int) -> Finding | None:
+        report = await self._message_of(worker, Tag("report", 0, turn))
+        return _parsed(report, _FINDING, f"worker {worker} sends something else than a measurement")
+
+    async def _message_of(self, worker: int, tag: Tag) -> Tensor:
         try:
-            report = await self._transport.recv(worker, Tag("report", 0, turn), _TURN_S)
+            return await self._transport.recv(worker, tag, _TURN_S)
         except CommError as error:
             raise RunFailed(f"worker {worker} is gone ({error}); start all sites again") from None
-        return _parsed(report, _FINDING, f"worker {worker} sends something else than a measurement")
 
     # ----------------------------------------------------------------------------------- the others
 
@@ -163,12 +220,14 @@ class Probe:
 
         Raises `ConfigError` where the connection is refused for good, and `RunFailed`.
         """
+        protected_address(leader, self._credentials)
+        self._make_transport(leader)
         try:
             address = await self._start()
             if is_loopback(split_address(address)[0]) and not is_loopback(split_address(leader)[0]):
-                raise ConfigError(
-                    f"the other sites cannot reach {address}; give --listen 0.0.0.0:7701 and "
-                    f"--advertise with this site's own address"
+                self._notify(
+                    f"other sites cannot connect to {address}, so this one opens all connections "
+                    f"itself. If it is to accept some, give --listen with its own address"
                 )
             self._transport.set_peer(0, leader)
             await self._wait_for_leader(leader)
@@ -182,6 +241,8 @@ class Probe:
             for i, other in enumerate(addresses):
                 if i not in (0, self.worker):
                     self._transport.set_peer(i, other)
+            relayed = await self._find_paths(len(addresses))
+            self._send(0, "paths", 0, _as_bytes(json.dumps(relayed)))
             await self._follow_turns(len(addresses))
             result = await self._transport.recv(0, Tag("result", 0), _TURN_S)
             wrong = f"worker 0 at {leader} sends something else than a result"
@@ -199,7 +260,7 @@ class Probe:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + PATIENCE_S
         notified = False
-        while (answer := await dial(leader, _DIAL_S)) != "accepted":
+        while (answer := await self._dial(leader)) != "accepted":
             if loop.time() > until_s:
                 raise RunFailed(
                     f"nobody listens at {leader} ({answer}); look at the address, the firewall and "
@@ -210,12 +271,22 @@ class Probe:
                 notified = True
             await asyncio.sleep(1.0)
         with contextlib.suppress(TimeoutError):
-            fault = await tls_fault(leader, self._credentials, _DIAL_S, worker_name(0))
+            fault = await tls_fault(leader, self._credentials, _DIAL_S, worker_name(0), self._proxy)
             if fault is not None:
                 raise ConfigError(fault)
 
+    async def _dial(self, leader: str) -> str:
+        """Return "accepted", or why worker 0 cannot be dialled. Raises a proxy's `ConfigError`."""
+        if self._proxy is None:
+            return await dial(leader, _DIAL_S)
+        try:
+            (await asyncio.to_thread(connect_by_proxy, self._proxy, leader, _DIAL_S)).close()
+        except OSError as error:
+            return f"through the proxy: {error.strerror or error}"
+        return "accepted"
+
     async def _follow_turns(self, num_workers: int) -> None:
-        for turn in range(num_workers + 1):
+        for turn in range(num_workers**2):
             partners = (await self._transport.recv(0, Tag("turn", 0, turn), PATIENCE_S)).tolist()
             if not partners:
                 return
@@ -229,6 +300,19 @@ class Probe:
 
     # ----------------------------------------------------------------------------------------- both
 
+    async def _find_paths(self, num_workers: int) -> list[int]:
+        """Send a message to each site, and return those that it reached through the relay."""
+        nothing = _as_bytes("")
+        knocks = [
+            self._transport.send(worker, Tag("knock", 0), nothing, traffic=CONTROL).delivered()
+            for worker in range(num_workers)
+            if worker != self.worker
+        ]
+        with contextlib.suppress(TimeoutError):  # what fails here fails in its turn too
+            async with asyncio.timeout(2 * ANSWER_S):
+                await asyncio.gather(*knocks, return_exceptions=True)
+        return [route.worker for route in self._transport.routes if route.path == "relayed"]
+
     async def _measure(self, turn: int, partner: int) -> Finding | None:
         """Return the path to the partner; None where nothing, or not all, gets through."""
         if partner != NO_PARTNER:
@@ -241,6 +325,15 @@ class Probe:
 
     def _send(self, worker: int, kind: str, step: int, payload: Any) -> None:
         self._transport.send(worker, Tag(kind, 0, step), payload, traffic=CONTROL)
+
+
+def _with_port(listen: str) -> str:
+    """Return an address to listen at, with a free port for 0: a relay must know its own."""
+    host, port = split_address(listen)
+    if port == 0:
+        with contextlib.suppress(OSError), listen_at(host) as free:  # else `start` says why
+            return join_address(host, free.getsockname()[1])
+    return listen
 
 
 def _as_bytes(text: str) -> Tensor:

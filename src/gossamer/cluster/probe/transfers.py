@@ -13,14 +13,14 @@ import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from statistics import fmean
-from typing import Any
+from typing import Any, get_args
 
 import torch
 
-from gossamer.cluster.net.revocations import host_name
 from gossamer.cluster.probe.findings import Finding, TcpEvidence
 from gossamer.cluster.probe.link_speed import ANSWER_S, FIRST_BYTES, measure_link, noise
 from gossamer.cluster.probe.tcp_watch import TcpWatch, Usages
+from gossamer.cluster.relay.tunnels import PathKind, worst_path
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import PathState
 from gossamer.cluster.transport.limits import Limits
@@ -82,12 +82,25 @@ class _Measurement:
         self._trip_s = 0.0  # the same at both sites
 
     async def run(self) -> Finding:
+        watching = asyncio.ensure_future(self._watch())
+        try:
+            return await self._measure()
+        finally:
+            watching.cancel()
+
+    async def _measure(self) -> Finding:
         own = self._transport.worker
+        # The search for a path to a data port takes seconds where a firewall drops packets.
+        await _together(self._send("opening", 0.0, most_bytes=1), self._take("opening"))
         first = await measure_link(
             self._transport, own, self._peer, turn=self._turn, seconds=self._seconds / 2
         )
-        self._tell("latency", first.latency_s)
-        (peers_latency_s,) = await self._hear("latency", 1)
+        kinds: tuple[PathKind, ...] = get_args(PathKind)
+        self._tell("path", first.latency_s, kinds.index(self._route.path))
+        peers_latency_s, peers_kind = await self._hear("path", 2)
+        kind = worst_path([self._route.path, kinds[min(int(peers_kind), len(kinds) - 1)]])
+        if kind == "relayed" and 0 in (own, self._peer):  # by worker 0 itself: no third site
+            kind = "tunnel"
         self._trip_s = min(first.latency_s + peers_latency_s, _TRIP_MAX_S)
         timing = asyncio.ensure_future(self._time_arrivals())
         following = asyncio.ensure_future(self._follow_departures())
@@ -108,7 +121,7 @@ class _Measurement:
             latency_s=first.latency_s,
             rate=rate,
             startup_s=startup_s,
-            path=self._route.path,
+            path=kind,
             connections=round(connections) or None,
             connection_rate=connection_rate or None,
             is_settled=bool(is_settled),
@@ -139,8 +152,7 @@ class _Measurement:
 
     def _path(self) -> PathState | None:
         """Return the state of the connections from the peer; None if payloads come in chunks."""
-        name = host_name(self._route.name, self._route.edition)
-        path = self._transport.data_ends.fetcher().path(name)
+        path = self._transport.data_ends.fetcher().path(self._route.server.tls_name)
         return None if path is None or math.isinf(path.round_trip_s) else path
 
     async def _take(self, kind: str) -> None:
@@ -153,21 +165,17 @@ class _Measurement:
 
     async def _follow_departures(self) -> tuple[list[float], TcpEvidence | None]:
         """Return what the peer has measured of this site's payloads, and the kernel meanwhile."""
+        await self._hear("steady", 0, LONGEST_S)
+        self._tcp.begin_steady()
+        return await self._hear("rate", 4, LONGEST_S), self._tcp.evidence()
 
-        async def look() -> None:
-            while True:
-                self._tcp.look()
-                due_s = self._now() + _LOOK_S
-                await asyncio.sleep(_LOOK_S)
-                self._late_s.append(max(self._now() - due_s, 0.0))
-
-        looking = asyncio.ensure_future(look())
-        try:
-            await self._hear("steady", 0, LONGEST_S)
-            self._tcp.begin_steady()
-            return await self._hear("rate", 4, LONGEST_S), self._tcp.evidence()
-        finally:
-            looking.cancel()
+    async def _watch(self) -> None:
+        """Read the kernel's counts, and note how late this process is woken; until cancelled."""
+        while True:
+            self._tcp.look()
+            due_s = self._now() + _LOOK_S
+            await asyncio.sleep(_LOOK_S)
+            self._late_s.append(max(self._now() - due_s, 0.0))
 
     def _usages(self) -> Usages:
         ends = self._transport.data_ends

@@ -22,7 +22,7 @@ _LOSS_LEAST = 1e-4
 _BBR_LOSS_LEAST = 0.1  # it does not slow down for less
 _SHORT_LOSS_LEAST = 0.02  # a short path repairs fewer losses at once, and a full link causes some
 _NEAR_S = 0.001  # within one site a full window only shows that the receiver's processor is busy
-_LATE_S = 0.01
+_LATE_S, _TOO_LATE_S = 0.01, 0.05  # waits for a processor: to be mentioned; to spoil the verdict
 _FAST = 125e6  # bytes per second, from which on processors may be the limit
 
 _SEND_LESS = "Only a faster line helps, or sending less: a codec, or more inner steps."
@@ -76,6 +76,8 @@ def verdict_of(found: Finding) -> Verdict:
     had_no_trial = found.connections == 1 and found.is_settled and found.connection_rate is None
     is_short = had_no_trial or 2 * found.latency_s < SHORT_S
     verdict = _short_path(found) if is_short else _long_path(found)
+    if found.lateness_s >= _TOO_LATE_S:
+        verdict = Verdict(None, None, "not known: a busy machine", ())
     is_fast = verdict.limit == "rate" and found.rate >= _FAST
     more = [_ADVICE["fast"]] * is_fast + [_ADVICE["relayed"]] * (found.path == "relayed")
     more += [_ADVICE["busy"]] * (found.lateness_s >= _LATE_S)
@@ -98,7 +100,11 @@ def _long_path(found: Finding) -> Verdict:
         return Verdict(None, None, "not known: one connection", (_ADVICE["chunks"],))
     if not found.is_settled:
         return Verdict(None, None, "not known: still growing", (_ADVICE["unsettled"],))
-    if found.connections == 1 or found.connection_rate is None:
+    if (
+        found.connections == 1
+        or found.connection_rate is None
+        or found.connection_rate >= found.rate
+    ):
         return Verdict("rate", None, "rate", (_ADVICE["rate"],))
     tcp = _of_whole_path(found)
     cause = None if tcp is None else _cause(tcp)

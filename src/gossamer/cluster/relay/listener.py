@@ -72,6 +72,7 @@ class PortListener:
     async def connect(self, _: Any, context: Context) -> None:
         """Handle a tunnel that a peer opens to this process's server."""
         port = await request_of(await context.read(), MemberPort, context)
+        port = self._as_offered(port)
         if port not in self._local:
             await context.abort(StatusCode.NOT_FOUND, f"{port.address!r} is no port of this site")
         try:
@@ -92,6 +93,13 @@ class PortListener:
         await self._tasks.close()
         for channel in self._channels.values():
             await channel.close()
+
+    def _as_offered(self, port: MemberPort) -> MemberPort:
+        """Return a port under its own address; users may name a relay's server in any way."""
+        if port.owner != self._settings.relay_name or port.port_id:
+            return port
+        own = (each for each in self._offered if each.owner == port.owner and not each.port_id)
+        return next(own, port)
 
     def _update_streams(self) -> None:
         wanted = [(relay, port) for relay in self.relays for port in self._offered]
