@@ -77,6 +77,7 @@ class RelayService:
         self._listeners: dict[MemberPort, asyncio.Event] = {}  # set when there is news for a port
         self._ringing: dict[str, _Ringing] = {}  # by ticket
         self._served: dict[asyncio.Task[Any], Identity] = {}
+        self._dismissed: set[asyncio.Task[Any]] = set()  # of those; membership tests only
         self._counts: Counter[tuple[str, str]] = Counter()  # by caller and kind
         self._warned: set[str] = set()  # membership tests only
         self._began_s = 0.0
@@ -113,11 +114,16 @@ class RelayService:
         """End the streams of certificates that have been revoked."""
         for task, caller in self._served.items():
             if caller.edition < self._edition_of(caller.name):
-                task.cancel()
+                self._dismiss(task)
 
     def close(self) -> None:
         """End all streams, so that the server can stop at once."""
         for task in self._served:
+            self._dismiss(task)
+
+    def _dismiss(self, task: asyncio.Task[Any]) -> None:
+        if task not in self._dismissed:
+            self._dismissed.add(task)
             task.cancel()
 
     # ------------------------------------------------------------------------------------- requests
@@ -202,7 +208,13 @@ class RelayService:
         self._served[task] = caller
         try:
             yield caller
+        except asyncio.CancelledError:
+            if task not in self._dismissed:
+                raise
+            task.uncancel()  # gRPC would leave the stream of a cancelled handler open
+            await context.abort(StatusCode.UNAVAILABLE, "the relay has ended this stream")
         finally:
+            self._dismissed.discard(task)
             self._counts[caller.name, kind] -= 1
             del self._served[task]
 
