@@ -17,7 +17,7 @@ from grpc import aio
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
-from gossamer.cluster.net.channels import new_server
+from gossamer.cluster.net.channels import new_server, stop_server
 from gossamer.cluster.relay.protocol import FRAME_BYTES, TunnelSettings
 from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
@@ -68,7 +68,7 @@ class Sites:
         await self._server.start()
 
     async def stop_relay(self) -> None:
-        await self._server.stop(0)
+        await stop_server(self._server, 0)
 
     def settings(self, name: str, proxy: str | None = None, **more: float) -> TunnelSettings:
         credentials = Credentials.load(self.certs, name)

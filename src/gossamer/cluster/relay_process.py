@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import is_wildcard, split_address
 from gossamer.cluster.net.certs import Credentials
-from gossamer.cluster.net.channels import new_server
+from gossamer.cluster.net.channels import new_server, stop_server
 from gossamer.cluster.relay.protocol import FRAME_BYTES
 from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService, relay_connections
 from gossamer.errors import ConfigError, RunFailed
@@ -69,7 +69,7 @@ async def serve_relay(
             window_bytes=WINDOW_BYTES,
         )
         await server.start()
-        stack.push_async_callback(server.stop, 0)
+        stack.push_async_callback(stop_server, server, 1.0)
         stack.callback(relay.close)
         on_start(advertise or address)
         while not roster.has_ended:

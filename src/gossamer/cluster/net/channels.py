@@ -20,6 +20,7 @@ Options = list[tuple[str, Any]]
 CONNECT_KEEPALIVES = 3  # that connecting may take: four round trips, perhaps in a full queue
 STALL_KEEPALIVES = 4  # for which a transfer may stand still while its peer answers pings
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
+_UNWIND_TURNS = 16  # of the event loop, in which a cancelled handler has ended
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
 
 
@@ -134,6 +135,17 @@ def new_server(
     if port == 0:
         raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
     return server, join_address(host, port)
+
+
+async def stop_server(server: aio.Server, grace_s: float) -> None:
+    """Stop a server whose event loop is about to end.
+
+    gRPC does not wait for the handlers that it cancels, and prints a traceback for each one that
+    the end of the loop finds unfinished.
+    """
+    await server.stop(grace_s)
+    for _ in range(_UNWIND_TURNS):
+        await asyncio.sleep(0.002)
 
 
 @contextmanager

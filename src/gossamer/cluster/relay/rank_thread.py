@@ -7,7 +7,7 @@ import concurrent.futures
 import threading
 
 from gossamer.cluster.net.addresses import join_address, split_address
-from gossamer.cluster.net.channels import new_server
+from gossamer.cluster.net.channels import new_server, stop_server
 from gossamer.cluster.relay.protocol import FRAME_BYTES, TunnelSettings
 from gossamer.cluster.relay.tunnels import Tunnels
 from gossamer.errors import ConfigError
@@ -63,4 +63,4 @@ class TunnelThread:
         self._started.set_result(tunnels)
         await asyncio.wrap_future(self._stop)
         await tunnels.close()
-        await server.stop(0)
+        await stop_server(server, 0)
