@@ -45,6 +45,8 @@ CASES = {
     "window": (path(64 * 5, 64, 5, **WINDOW), "window", "window"),
     "loss": (path(64 * 5, 64, 5, **LOSS), "loss", "loss"),
     "loss below the most connections": (path(117, 7, 17, **LOSS), "loss", "loss"),
+    "slower since the trial": (path(60, 64, 5, **LOSS), "loss", "loss"),
+    "the most fill it": (path(60, 64, 5, **LOSS, round_trip_s=0.18), "rate", "loss"),
     "BBR bears loss": (path(320, 64, 5, **LOSS, congestion_control="bbr"), "window", "window"),
     "no counts, but a trial": (changed(path(780, 8, 210), tcp=None), "rate", None),
     "no counts": (changed(path(320, 64, 5), tcp=None), None, None),

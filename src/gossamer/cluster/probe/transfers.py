@@ -152,7 +152,7 @@ class _Measurement:
 
     def _path(self) -> PathState | None:
         """Return the state of the connections from the peer; None if payloads come in chunks."""
-        path = self._transport.data_ends.fetcher().path(self._route.server.tls_name)
+        path = self._transport.data_ends.path(self._route.server.tls_name)
         return None if path is None or math.isinf(path.round_trip_s) else path
 
     async def _take(self, kind: str) -> None:

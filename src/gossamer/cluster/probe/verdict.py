@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from gossamer.cluster.probe.findings import Finding, TcpEvidence
-from gossamer.cluster.transport.growth import SHORT_S
+from gossamer.cluster.transport.growth import CONNECTIONS_MAX, SHORT_S
 from gossamer.utils.units import format_megabits
 
 Cause = Literal["window", "loss"]
@@ -87,7 +87,7 @@ def verdict_of(found: Finding) -> Verdict:
 def _short_path(found: Finding) -> Verdict:
     """Return the verdict on a path that keeps one connection without a trial."""
     tcp = _of_whole_path(found)
-    if tcp is not None and tcp.round_trip_s < _QUEUED * tcp.least_round_trip_s + _NEAR_S:
+    if tcp is not None and not _is_queued(tcp):
         if tcp.loss >= max(_SHORT_LOSS_LEAST, _harmless_loss(tcp)):
             return Verdict("loss", None, _cause_words("loss", tcp), (_ADVICE["loss"],))
         if tcp.window_limited >= _WINDOW_LIMITED_LEAST and tcp.least_round_trip_s >= _NEAR_S:
@@ -109,7 +109,10 @@ def _long_path(found: Finding) -> Verdict:
     tcp = _of_whole_path(found)
     cause = None if tcp is None else _cause(tcp)
     why = "window or loss" if tcp is None or cause is None else _cause_words(cause, tcp)
-    if found.connections * found.connection_rate >= _SPARE_LEAST * found.rate:
+    has_spare = found.connections * found.connection_rate >= _SPARE_LEAST * found.rate
+    # Loss slows connections after their trial: with the most, only a queue shows a full line.
+    may_need_more = found.connections == CONNECTIONS_MAX and tcp is not None and not _is_queued(tcp)
+    if has_spare and not may_need_more:
         one = format_megabits(found.connection_rate)
         words = f"rate; {why} holds one connection to {one} Mbit/s"
         return Verdict("rate", cause, words, (_ADVICE["rate"],))
@@ -124,6 +127,10 @@ def _of_whole_path(found: Finding) -> TcpEvidence | None:
         return None
     # The latency includes the time of two processes, and the kernel's round trip does not.
     return tcp if tcp.least_round_trip_s >= found.latency_s - SHORT_S / 2 else None
+
+
+def _is_queued(tcp: TcpEvidence) -> bool:
+    return tcp.round_trip_s >= _QUEUED * tcp.least_round_trip_s + _NEAR_S
 
 
 def _cause(tcp: TcpEvidence) -> Cause | None:
