@@ -188,6 +188,15 @@ def test_a_wrong_proxy_is_refused_without_its_password(given: str, why: str) -> 
     assert "s3cret" not in str(refused.value)
 
 
+@pytest.mark.parametrize("hosts", ["localhost, 127.0.0.2", "127.0.0.0/8"])
+def test_a_proxy_that_the_environment_switches_off_is_refused(
+    certs: Path, monkeypatch: pytest.MonkeyPatch, hosts: str
+) -> None:
+    monkeypatch.setenv("no_proxy", hosts)
+    with pytest.raises(ConfigError, match=r"\$no_proxy names its host"):
+        Client("127.0.0.2:1", credentials=Credentials.load(certs, "worker-0"), proxy="127.0.0.2:2")
+
+
 def test_the_command_says_what_a_relay_lacks(
     certs: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -24,7 +24,7 @@ import grpc.aio
 
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
-from gossamer.cluster.net.proxy import checked_proxy
+from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
@@ -125,6 +125,11 @@ class Client:
         self.proxy = checked_proxy(proxy)
         if proxy is not None and credentials is None:
             raise ConfigError("a proxy is used only with certificates; see `gossamer certs`")
+        if proxy is not None and (variable := exemption_of(address)):
+            raise ConfigError(
+                f"the proxy would not be used for {address}, as ${variable} names its host; "
+                f"remove it there, or leave the proxy out"
+            )
         self.address = address
         self._credentials = credentials
         self._gives_up_s = gives_up_s

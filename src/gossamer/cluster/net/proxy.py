@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import http.client
+import ipaddress
+import os
 import re
 import socket
 from urllib.parse import unquote, urlsplit
@@ -36,6 +39,19 @@ def checked_proxy(url: str | None) -> str | None:
             f"special characters percent-encoded, such as %2F for /"
         )
     return f"http://{user}{at}{join_address(host, port)}"
+
+
+def exemption_of(address: str) -> str | None:
+    """Return the variable that keeps gRPC from using any proxy for HOST:PORT; None if none does."""
+    name = "no_grpc_proxy" if "no_grpc_proxy" in os.environ else "no_proxy"
+    host = split_address(address)[0].lower()
+    for entry in os.environ.get(name, "").lower().replace(",", " ").split():
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
+                return name
+        if host.endswith(entry):
+            return name
+    return None
 
 
 def connect_by_proxy(url: str, address: str, timeout_s: float) -> socket.socket:
