@@ -293,7 +293,7 @@ async def test_a_site_measures_how_long_its_ranks_fetched_and_not_when_it_learnt
     def late(self: SitePath, number: int, parts: list[dict[str, Any]]) -> None:
         if all(part and part["is_over"] for part in parts):
             all_fetched_s.append(time.monotonic())
-            time.sleep(0.2)
+            time.sleep(time.monotonic() - began_s)
             update(self, number, parts)
 
     monkeypatch.setattr(SitePath, "_update", late)
