@@ -8,7 +8,7 @@ import ssl
 import threading
 from collections.abc import Callable
 
-from gossamer.cluster.net.addresses import split_address
+from gossamer.cluster.net.addresses import is_loopback, split_address
 from gossamer.cluster.net.certs import Identity, identity_of
 from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
@@ -82,6 +82,18 @@ class Connection:
         certificate = self._socket.getpeercert(binary_form=True)
         assert certificate is not None  # both ends require one
         return identity_of(ssl.DER_cert_to_PEM_cert(certificate).encode())
+
+    def shortest_round_trip_s(self) -> float | None:
+        """Return the kernel's measurement, which no busy process lengthens.
+
+        None if there is none, or if the other end is on this machine and so may be a forwarder.
+        """
+        usage = tcp_usage(self._socket)
+        if usage is None or self._socket.family not in (socket.AF_INET, socket.AF_INET6):
+            return None
+        return (
+            None if is_loopback(self._socket.getpeername()[0]) else usage.least_round_trip_s or None
+        )
 
     def set_timeout(self, timeout_s: float) -> None:
         """Set how long a read or write may wait without moving a byte."""

@@ -168,7 +168,8 @@ class DataPath:
 
     def advice(self, header: Header, route: Route) -> Advice:
         """Return what to tell the sender of a message that has been accepted."""
-        return advice_for(self._path(route)) if header.is_lent else Advice.NONE
+        path = self._path(route) if header.is_lent else None
+        return Advice.NONE if path is None else advice_for(path, self.ends.fetcher().rate())
 
     def bytes_under_way(self, route: Route) -> int:
         """Return how many bytes from a peer have to be announced, to keep a long path full."""

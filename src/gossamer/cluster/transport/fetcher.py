@@ -46,6 +46,7 @@ _STEPS_OF_WINDOW, _STEP_BYTES_MAX = 32, 128 << 10  # progress is counted in step
 _AHEAD_BYTES, _AHEAD_PIECES = 64 << 20, 256  # that one connection has asked for and not received
 _AHEAD_BYTES_LEAST = 2 << 20  # of a pool: its requests may wait in a deep queue
 _REPLACE_S = 1.0  # before a pool that still has connections replaces one; doubles up to `IDLE_S`
+_IN_USE_S = 1.0  # after its last byte
 _DIAL_S = 3.0  # the time that a firewall which drops packets costs; one lost packet is survived
 _SILENT_KEEPALIVES = 1.5  # a connection is replaced twice before its messages' watchdogs give up
 _FAILURES_MAX = 5  # connections in a row that brought nothing
@@ -224,12 +225,29 @@ class Fetcher:
         growth = self._latest.get(peer)
         return None if growth is None else growth.state()
 
+    def rate(self) -> float:
+        """Return the bytes per second of all paths that are in use."""
+        with self._lock:
+            return sum(pool.rate() for pool in self._pools.values())
+
     def close(self) -> None:
         """End all connections and threads."""
         with self._lock:
             pools = list(self._pools.values())
         for thread in [thread for pool in pools for thread in pool.close()]:
             thread.join(_END_S)
+
+
+class _Total:
+    """The bytes that all pools have read."""
+
+    def __init__(self) -> None:
+        self.num_bytes = 0
+        self._lock = threading.Lock()
+
+    def add(self, num_bytes: int) -> None:
+        with self._lock:
+            self.num_bytes += num_bytes
 
 
 @dataclass(frozen=True)
@@ -239,6 +257,7 @@ class _Settings:
     limiter: RateLimiter
     dial: Dial
     reached: set[DataPort] = field(default_factory=set)  # these are not given up at once
+    total: _Total = field(default_factory=_Total)
 
 
 class _Pool:
@@ -263,10 +282,16 @@ class _Pool:
         self._is_full = False  # all connections have had work since `_measured_at`
         self._measured_at = 0.0
         self._measured_bytes = 0
+        self._measured_all_bytes = 0
 
     @property
     def is_open(self) -> bool:
         return bool(self._lanes)
+
+    def rate(self) -> float:
+        """Return the rate of its last sample; 0 if it is not in use."""
+        is_used = time.monotonic() - self._moved_at < _IN_USE_S
+        return (self._growth.state().rate or 0.0) if is_used else 0.0
 
     def limit(self, most: int) -> None:
         """Use at most so many connections."""
@@ -349,13 +374,17 @@ class _Pool:
         """Report the bytes since the last call, if the connections were the limit meanwhile."""
         now = time.monotonic()
         moved_bytes = sum(lane.moved_bytes for lane in self._lanes)
+        all_bytes = self._settings.total.num_bytes
         count = self._growth.count
         if self._is_full:
-            self._growth.note_moved(moved_bytes - self._measured_bytes, now - self._measured_at)
+            own_bytes = moved_bytes - self._measured_bytes
+            other_bytes = all_bytes - self._measured_all_bytes - own_bytes
+            self._growth.note_moved(own_bytes, now - self._measured_at, other_bytes)
         is_steady = count == self._growth.count and 0 < len(takers) == len(self._lanes)
         self._is_full = is_steady and all(lane.pieces for lane in takers)
         self._measured_at = now
         self._measured_bytes = moved_bytes
+        self._measured_all_bytes = all_bytes
 
     def _remove(self, lane: _Lane) -> None:
         del self._lanes[lane]
@@ -451,9 +480,12 @@ class _Pool:
                 raise TimeoutError("timed out")
         (count,) = BLOCK_START.unpack(bytes(start[:filled]) + connection.read(len(start) - filled))
         if lane.was_idle:
+            seconds = min(
+                time.monotonic() - lane.block_at, connection.shortest_round_trip_s() or math.inf
+            )
             with self._changed:
                 lane.was_idle = False
-                self._growth.note_round_trip(time.monotonic() - lane.block_at)
+                self._growth.note_round_trip(seconds)
         return int(count)
 
     def _read_block(self, connection: Connection, lane: _Lane) -> None:
@@ -474,6 +506,7 @@ class _Pool:
                 filled += more
                 fetch.count_moved(more)
                 lane.moved_bytes += more
+                self._settings.total.add(more)
                 self._moved_at = time.monotonic()
                 self._ask(connection, lane)
             ending = connection.read(BLOCK_END.size) if count else bytes(BLOCK_END.size)

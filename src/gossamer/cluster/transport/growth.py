@@ -3,20 +3,21 @@
 One TCP connection moves a window in each round trip, and the kernel's buffers and lost packets
 limit that window. So a long path may need many. Only a trial tells such a path from one whose line
 is full: the count is multiplied for as long as the rate follows. Nothing here has a clock or a
-thread, or asks the kernel, which does not see the whole of a path through a tunnel.
+thread, or needs the kernel's counts, which do not cover the whole of a path through a tunnel.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 CONNECTIONS_MAX = 64  # of one path
 SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time are 6 Gbit/s
 
 _STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
-_GAIN_LEAST = 1.25  # a smaller rise of the rate may be noise
-_HAS_FALLEN, _FALLEN_SAMPLES = 0.8, 2  # of the best rate of a search, so often in a row
+_GAIN_LEAST = 0.25  # of the rate; a smaller rise may be noise
+_FALL_LEAST, _FALLEN_SAMPLES = 0.2, 2  # of the best rate of a search, so often in a row
 _WARM_ROUND_TRIPS = 6  # TCP's slow start, which is not measured
 _SAMPLE_ROUND_TRIPS = 4
 _SAMPLE_S_LEAST = 0.25
@@ -55,6 +56,18 @@ class PathState:
         return round(_UNDER_WAY_ROUND_TRIPS * self.round_trip_s * max(self.rate, hoped))
 
 
+class _Level(NamedTuple):
+    """A count of connections, its rate, and the rate of the receiver's other paths meanwhile."""
+
+    connections: int
+    rate: float
+    other_rate: float
+
+    def gain_over(self, other: _Level) -> float:
+        """Return by how much the rate is higher, without what was taken from other paths."""
+        return self.rate - other.rate - max(other.other_rate - self.other_rate, 0.0)
+
+
 class ConnectionSearch:
     """The search for the number of connections that fills a path. It goes on across payloads.
 
@@ -67,13 +80,14 @@ class ConnectionSearch:
         self.count = 1
         self.round_trip_s = math.inf
         self._rate: float | None = None
-        self._levels: list[tuple[int, float]] = []  # counts and their rates, in the last search
+        self._levels: list[_Level] = []  # of the last search
         self._samples_left = 0  # until the next search; 0 during one
         self._review = _REVIEW_LEAST
         self._low_samples = 0
         self._warm_s = 0.0
         self._sample_s = 0.0
         self._sample_bytes = 0
+        self._other_bytes = 0
 
     @property
     def is_short(self) -> bool:
@@ -107,31 +121,39 @@ class ConnectionSearch:
         if seconds > self.round_trip_s + _SAMPLE_S_LEAST:
             self._warm_s = 0.0
 
-    def note_moved(self, num_bytes: int, seconds: float) -> None:
-        """Note what has arrived in a time in which all connections had work."""
+    def note_moved(self, num_bytes: int, seconds: float, other_bytes: int = 0) -> None:
+        """Note what has arrived in a time in which all connections had work.
+
+        Args:
+            other_bytes: on the receiver's other paths. More connections take a larger share of a
+                line that is full, and paths that counted that as a gain would outbid each other.
+        """
         if self._warm_s < _WARM_ROUND_TRIPS * self.round_trip_s:
             self._warm_s += seconds
             return
         self._sample_bytes += num_bytes
+        self._other_bytes += other_bytes
         self._sample_s += seconds
         needed_s = max(_SAMPLE_ROUND_TRIPS * self.round_trip_s, _SAMPLE_S_LEAST)
         if self._sample_s < needed_s or self._sample_bytes < _SAMPLE_BYTES_LEAST:
             return
         self._rate = self._sample_bytes / self._sample_s
-        self._sample_bytes = 0
+        level = _Level(self.count, self._rate, self._other_bytes / self._sample_s)
+        self._sample_bytes = self._other_bytes = 0
         self._sample_s = 0.0
         if self.is_short:
             return
         if self._samples_left == 0:
-            self._search(self._rate)
+            self._search(level)
         else:
-            self._watch(self._rate)
+            self._watch(level)
 
-    def _search(self, rate: float) -> None:
+    def _search(self, level: _Level) -> None:
         """Try more connections if the last step has paid, or else settle."""
-        count, before = self._levels[-1] if self._levels else (self.count, 0.0)
-        self._levels.append((self.count, rate))
-        has_paid = rate >= _GAIN_LEAST * before
+        before = self._levels[-1] if self._levels else _Level(self.count, 0.0, 0.0)
+        count = before.connections
+        self._levels.append(level)
+        has_paid = level.gain_over(before) >= _GAIN_LEAST * before.rate
         if has_paid and self.count < CONNECTIONS_MAX:
             factor = 4 if self.count < _STEPS_OF_FOUR_UNTIL else 2
             self._use(min(factor * self.count, CONNECTIONS_MAX))
@@ -143,31 +165,32 @@ class ConnectionSearch:
         if not has_paid:  # a count that has paid is doubled: too few cost far more than too many
             self._use(min(2 * count, self.count) if len(self._levels) > 2 else count)
 
-    def _watch(self, rate: float) -> None:
+    def _watch(self, level: _Level) -> None:
         """Search again if the rate has fallen, and from time to time, as paths change.
 
         On a lossy path it always falls at first: a new connection's window shrinks loss by loss.
         """
-        is_low = rate < _HAS_FALLEN * max(best for _, best in self._levels)
+        best = max(self._levels, key=lambda each: each.rate)
+        is_low = best.gain_over(level) > _FALL_LEAST * best.rate
         self._low_samples = self._low_samples + 1 if is_low else 0
         self._samples_left -= 1
         if self._low_samples == _FALLEN_SAMPLES:
             self._levels = []
             self._samples_left = self._low_samples = 0
-            self._search(rate)
+            self._search(level)
         elif self._samples_left == 0:
             self._levels = []
             self._low_samples = 0
             self._use(max(1, self.count // 4))  # so the count can fall as well
 
     def _connection_rate(self) -> float | None:
-        return max((rate / count for count, rate in self._levels), default=None)
+        return max((each.rate / each.connections for each in self._levels), default=None)
 
     def _use(self, count: int) -> None:
         if count != self.count:
             self.count = count
             self._warm_s = self._sample_s = 0.0
-            self._sample_bytes = 0
+            self._sample_bytes = self._other_bytes = 0
 
 
 class AskWindow:

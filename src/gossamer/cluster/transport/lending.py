@@ -18,13 +18,17 @@ _SLOW_ROUND_TRIPS, _SLOW_S = 12, 1.0  # beside which one more round trip costs l
 _HOLDS_S = 600.0  # chunks measure nothing, and the path may change meanwhile
 
 
-def advice_for(path: PathState | None) -> Advice:
-    """Return what a receiver advises, from what it has measured of the path to it."""
-    if path is not None and path.connections > 1:
+def advice_for(path: PathState, line_rate: float) -> Advice:
+    """Return what a receiver advises, from what it has measured of the path to it.
+
+    Args:
+        line_rate: of all its paths together; one that shares a line is not thin for that.
+    """
+    if path.connections > 1:
         return Advice.LEND_MORE
-    if path is None or path.rate is None or not path.is_settled:
+    if path.rate is None or not path.is_settled:
         return Advice.NONE
-    return Advice.LEND_LESS if path.rate < _THIN_RATE else Advice.AS_USUAL
+    return Advice.LEND_LESS if max(path.rate, line_rate) < _THIN_RATE else Advice.AS_USUAL
 
 
 class Lending:
