@@ -48,14 +48,17 @@ async def test_each_direction_is_timed_when_its_connections_have_settled(
 
     def path(self: Fetcher, peer: str) -> PathState:
         looks[peer] += 1
-        needed = 12 if "worker-0" in peer else 3
+        if "worker-1" in peer and looks[peer] <= 2:  # a search that has ended too early
+            return PathState(1, True, 0.02, None, 1e5)
+        needed = 12 if "worker-0" in peer else 5
         return PathState(looks[peer], looks[peer] >= needed, 0.02, None, 1e5)
 
     monkeypatch.setattr(Fetcher, "path", path)
+    monkeypatch.setattr(transfers, "_TRIP_MAX_S", 0.015)
     async with connected(PATIENT, rate=2e7, delay_s=0.01) as (fast, slow):
         slow.data_ends.up.rate = 1e6
         down, up = await both_ways(fast, slow)
-    assert (down.connections, up.connections) == (12, 3) and down.is_settled and up.is_settled
+    assert (down.connections, up.connections) == (12, 5) and down.is_settled and up.is_settled
     # A busy machine only lowers rates, but may move a part of a short time's bytes into it.
     assert 0 < up.rate < 5e6 and down.rate > 0
     assert min(up.latency_s, down.latency_s) >= 0.01

@@ -36,13 +36,13 @@ LONGEST_S = 240.0  # of one measurement
 
 # Durations in round trips, as TCP and the search for the number of connections proceed by those.
 _AHEAD_TRIPS = 16  # under way: a message takes several, and queues lengthen them
-_SETTLE_TRIPS, _SETTLE_LEAST_S = 100, 20.0  # at most; a search has five steps
+_SETTLE_TRIPS, _SETTLE_LEAST_S = 200, 20.0  # at most; a search has five steps
 _WARM_TRIPS = 8  # for the slow start of the last connections
 _STEADY_TRIPS = 30
 _BURST_TRIPS = 15
 _PAUSE_TRIPS = 3
 _TRIP_MAX_S = 0.5
-_STARTUP_TRIP_LEAST_S = 0.015  # with a shorter one the startup is lost in the noise
+_LONG_TRIP_S = 0.015  # with a shorter one the startup is lost in the noise
 
 _BURSTS = 2
 _PIECES_AHEAD = 8
@@ -114,7 +114,7 @@ class _Measurement:
         if not rate > 0:
             raise PayloadCorrupt(f"worker {self._peer} has measured no rate")
         startup_s = 0.0
-        if self._trip_s >= _STARTUP_TRIP_LEAST_S:
+        if self._trip_s >= _LONG_TRIP_S:
             lost_s = fmean([await self._burst(f"burst{i}", rate) for i in range(_BURSTS)])
             startup_s = max(lost_s - 2 * first.latency_s, 0.0)
         return Finding(
@@ -133,9 +133,7 @@ class _Measurement:
 
     async def _time_arrivals(self) -> None:
         """Wait until the connections from the peer have settled, and tell it the rate from then."""
-        until_s = self._now() + max(_SETTLE_TRIPS * self._trip_s, _SETTLE_LEAST_S)
-        while (path := self._path()) and not path.is_settled and self._now() < until_s:
-            await asyncio.sleep(_LOOK_S)
+        path = await self._settled_path()
         await asyncio.sleep(max(_WARM_TRIPS * self._trip_s, self._seconds / 4))
         self._tell("steady")
         achieved = self._route.achieved
@@ -149,6 +147,26 @@ class _Measurement:
             self._tell("rate", rate, 0, 0, True)
         else:
             self._tell("rate", rate, path.connections, path.connection_rate or 0, path.is_settled)
+
+    async def _settled_path(self) -> PathState | None:
+        """Return the state of the connections from the peer when they have settled, or too late."""
+        until_s = self._now() + max(_SETTLE_TRIPS * self._trip_s, _SETTLE_LEAST_S)
+
+        async def when(*, is_settled: bool) -> PathState | None:
+            while (path := self._path()) and path.is_settled != is_settled:
+                if self._now() >= until_s:
+                    break
+                await asyncio.sleep(_LOOK_S)
+            return path
+
+        first = await when(is_settled=True)
+        is_long = self._trip_s >= _LONG_TRIP_S
+        if first is None or first.connections > 1 or first.connection_rate is None or not is_long:
+            return first
+        # One lucky connection can end a search on a lossy line. A run soon searches again, too.
+        await when(is_settled=False)
+        second = await when(is_settled=True)
+        return second if second is not None and second.is_settled else first
 
     def _path(self) -> PathState | None:
         """Return the state of the connections from the peer; None if payloads come in chunks."""

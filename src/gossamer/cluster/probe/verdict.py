@@ -100,14 +100,16 @@ def _long_path(found: Finding) -> Verdict:
         return Verdict(None, None, "not known: one connection", (_ADVICE["chunks"],))
     if not found.is_settled:
         return Verdict(None, None, "not known: still growing", (_ADVICE["unsettled"],))
+    tcp = _of_whole_path(found)
+    cause = None if tcp is None else _cause(tcp)
+    if found.connections == 1 and cause == "loss" and tcp is not None and not _is_queued(tcp):
+        return Verdict("loss", None, _cause_words(cause, tcp), (_ADVICE["loss"],))
     if (
         found.connections == 1
         or found.connection_rate is None
         or found.connection_rate >= found.rate
     ):
         return Verdict("rate", None, "rate", (_ADVICE["rate"],))
-    tcp = _of_whole_path(found)
-    cause = None if tcp is None else _cause(tcp)
     why = "window or loss" if tcp is None or cause is None else _cause_words(cause, tcp)
     has_spare = found.connections * found.connection_rate >= _SPARE_LEAST * found.rate
     # Loss slows connections after their trial: with the most, only a queue shows a full line.
