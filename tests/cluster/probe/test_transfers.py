@@ -16,7 +16,6 @@ from gossamer.cluster.probe.findings import Finding
 from gossamer.cluster.probe.schedule import schedule_of
 from gossamer.cluster.probe.transfers import LIMITS, measure_path
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.cluster.transport.fetcher import Fetcher
 from gossamer.cluster.transport.growth import PathState
 from gossamer.commands import probe
 from gossamer.errors import ConfigError
@@ -46,14 +45,15 @@ async def test_each_direction_is_timed_when_its_connections_have_settled(
 ) -> None:
     looks: Counter[str] = Counter()
 
-    def path(self: Fetcher, peer: str) -> PathState:
+    def path(self: transfers._Measurement) -> PathState:
+        peer = self._route.name
         looks[peer] += 1
         if "worker-1" in peer and looks[peer] <= 2:  # a search that has ended too early
             return PathState(1, True, 0.02, None, 1e5)
         needed = 12 if "worker-0" in peer else 5
         return PathState(looks[peer], looks[peer] >= needed, 0.02, None, 1e5)
 
-    monkeypatch.setattr(Fetcher, "path", path)
+    monkeypatch.setattr(transfers._Measurement, "_path", path)
     monkeypatch.setattr(transfers, "_TRIP_MAX_S", 0.015)
     async with connected(PATIENT, rate=2e7, delay_s=0.01) as (fast, slow):
         slow.data_ends.up.rate = 1e6
