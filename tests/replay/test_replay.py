@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from dataclasses import replace
 from functools import partial
@@ -118,6 +119,21 @@ def test_a_replay_takes_the_means_of_segments_when_the_run_did(
         parameters = simulated(job)
     for path in run.glob(f"*/{tape.TAPE}"):
         path.write_text(path.read_text().replace('"takes_means_early":false,', ""))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
+@pytest.mark.parametrize("name", ["diloco", "factored_gossip"])
+def test_a_replay_sends_as_far_ahead_as_the_run_did(
+    name: str, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Workers differ in it, and it changes within an average."""
+    monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
+    job = job_of(name)
+    needs = itertools.cycle([0, 0, 0, 1 << 20, 0])
+    with monkeypatch.context() as patch:
+        patch.setattr("gossamer.runtime.context.WorkerContext.takes_means_early", True)
+        patch.setattr("gossamer.runtime.context.WorkerContext.needed_ahead", needs.__next__)
+        parameters = simulated(job)
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 

@@ -24,7 +24,7 @@ from xxhash import xxh3_64_intdigest
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sockets import Connection, Dial, dial_tcp
 from gossamer.cluster.transport.growth import AskWindow, ConnectionSearch, PathState
-from gossamer.cluster.transport.pacing import RateLimiter
+from gossamer.cluster.transport.pacing import Meter, RateLimiter
 from gossamer.cluster.transport.pieces import (
     BLOCK_BYTES_LEAST,
     BLOCK_BYTES_MAX,
@@ -39,12 +39,13 @@ from gossamer.cluster.transport.wire import ID_BYTES, Reason, Refused, are_finit
 
 _PORTS_MAX = 4096  # at a time, as each takes a thread
 _FURTHER_MAX = 128  # connections beyond the first to each port, which the ports share evenly
-_PIECE_BYTES = 4 << 20  # for a connection that is alone for good
+_PIECE_BYTES = 4 << 20  # for a connection that is alone
 _PIECE_BYTES_LEAST = 32 << 10
 _PIECES_OF_WINDOW = 8
 _STEPS_OF_WINDOW, _STEP_BYTES_MAX = 32, 128 << 10  # progress is counted in steps, to save CPU time
 _AHEAD_BYTES, _AHEAD_PIECES = 64 << 20, 256  # that one connection has asked for and not received
 _AHEAD_BYTES_LEAST = 2 << 20  # of a pool: its requests may wait in a deep queue
+_SHARED_S, _SHARED_BYTES_LEAST = 0.025, 96 << 10  # asked ahead on all short paths, and on each
 _REPLACE_S = 1.0  # before a pool that still has connections replaces one; doubles up to `IDLE_S`
 _IN_USE_S = 1.0  # after its last byte
 _DIAL_S = 3.0  # the time that a firewall which drops packets costs; one lost packet is survived
@@ -239,15 +240,18 @@ class Fetcher:
 
 
 class _Total:
-    """The bytes that all pools have read."""
+    """The bytes that all pools have read, and the pools that have work."""
 
     def __init__(self) -> None:
         self.num_bytes = 0
+        self.busy: set[_Pool] = set()
+        self.meter = Meter()
         self._lock = threading.Lock()
 
     def add(self, num_bytes: int) -> None:
         with self._lock:
             self.num_bytes += num_bytes
+            self.meter.add(num_bytes, time.monotonic())
 
 
 @dataclass(frozen=True)
@@ -340,15 +344,25 @@ class _Pool:
             thread.start()
 
     def _ahead_bytes(self, lane: _Lane) -> float:
-        """Return how much a connection may have asked for."""
-        if self._growth.count == 1 and self._growth.is_settled:
-            return _AHEAD_BYTES
+        """Return how much a connection may have asked for.
+
+        Short paths that share the line ask for equally little. Its queue then loses nothing, and
+        they advance evenly; TCP would let one fall behind, for which a whole average waits.
+        """
+        total = self._settings.total
+        if self._growth.is_short and (sharers := len(total.busy)) > 1:
+            share = _SHARED_S * total.meter.recent_bytes(time.monotonic()) / sharers
+            return min(max(share, _SHARED_BYTES_LEAST), _AHEAD_BYTES)
         least = max(_AHEAD_BYTES_LEAST / self._wanted, 2 * _PIECE_BYTES_LEAST)
         return min(max(lane.window.num_bytes, least), _AHEAD_BYTES)
 
     def _deal(self) -> None:
         """Give the first pieces of the queue to the connections that will have them soonest."""
         takers = self._takers()
+        if self._queue or any(lane.pieces for lane in self._lanes):
+            self._settings.total.busy.add(self)
+        else:
+            self._settings.total.busy.discard(self)
         ahead = {lane: self._ahead_bytes(lane) for lane in takers} if self._queue else {}
         largest = block_bytes(self._settings.limiter.rate)
         while self._queue and ahead:
@@ -388,6 +402,8 @@ class _Pool:
 
     def _remove(self, lane: _Lane) -> None:
         del self._lanes[lane]
+        if not self._lanes:
+            self._settings.total.busy.discard(self)
         self._is_full = False
 
     # ------------------------------------------------------------------------ a connection's thread
