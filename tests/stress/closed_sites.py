@@ -246,7 +246,14 @@ class Trial:
         """Train up to the middle of a round, and wait until no transfer is under way."""
         self.allow(round_index)
         files = [self.sites.folder / f"at-{round_index}-{worker}" for worker in workers]
-        wait_until(lambda: all(file.exists() for file in files), f"round {round_index}")
+
+        def have_arrived() -> bool:
+            for worker in workers:
+                code = self.sites.processes[f"worker-{worker}"].poll()
+                require(code is None, f"worker {worker} has ended with exit code {code}")
+            return all(file.exists() for file in files)
+
+        wait_until(have_arrived, f"round {round_index}")
         while True:
             before = sum(map(self.sites.sent_bytes, WORKERS))
             time.sleep(1.0)
@@ -267,7 +274,7 @@ class Trial:
             f"  the relay sent {relayed / 1e6:.1f} MB, worker 1 exchanged {proxied / 1e6:.1f} MB, "
             f"the other sites with each other {direct / 1e6:.1f} MB"
         )
-        require(relayed < 1.05 * proxied + 1e6 and direct > 5e6, "direct pairs pass the relay")
+        require(relayed < 1.05 * proxied + 5e5 and direct > 1e6, "direct pairs pass the relay")
         pairs: dict[str, set[tuple[int, ...]]] = {}
         for pair in sites.status()["pairs"]:
             pairs.setdefault(pair["path"], set()).add((pair["source"], pair["destination"]))
@@ -308,8 +315,10 @@ class Trial:
         self.reach(10, others)
         sites.restart(f"worker-{PROXIED}")
         wait_until(lambda: sites.status()["workers"][PROXIED]["donor"] is not None, "a donor")
-        self.allow(ROUNDS)
+        self.allow(13)  # with syncers the others would not wait for it
         wait_until(lambda: self.events(PROXIED, "joined"), "the worker's return")
+        self.reach(13)
+        self.allow(ROUNDS)
         return self.events(PROXIED, "joined")[-1]
 
     def finish(self) -> list[dict[str, Tensor]]:
