@@ -649,6 +649,7 @@ def test_one_that_hears_nobody_gives_nobody_up() -> None:
     ("answer", "missed", "lost"),
     [
         ("refused", False, True),  # its machine says that the process is gone
+        ("absent", False, True),  # it cannot be dialled, and has not connected again
         ("accepted", True, False),  # hung, or on its way back
         ("silent", True, True),  # an average is repeated for want of it
         ("silent", False, False),  # a short cut costs nobody a place

@@ -218,7 +218,10 @@ class Membership:
                 self._ping_suspects(now_s)
 
     def pinged(self, worker: int, incarnation: int, answer: str, now_s: float) -> None:
-        """Handle the result of dialling: "accepted", "refused" (nobody listens) or "silent"."""
+        """Handle the result of dialling: "accepted", "refused" (nobody listens) or "silent".
+
+        For a process that cannot be dialled it is "absent" if that has not connected again.
+        """
         record = self.seats[worker]
         suspicion = record.suspicion
         if record.incarnation != incarnation or suspicion is None or suspicion.since_s is None:
@@ -227,6 +230,9 @@ class Membership:
         # Accepted: it lives, or hangs, or is about to end: dialled again until it is attached.
         if answer == "refused":
             self._lose(record, "crash", f"nobody listens at {record.address} any more", now_s)
+        elif answer == "absent":
+            why = "it has not connected again: it has ended, or its link or its proxy is down"
+            self._lose(record, "crash", why, now_s)
         elif (
             answer == "silent"  # perhaps at once, as where a route is missing for a moment
             and now_s - record.last_report_s >= self.plan.keepalive_s

@@ -122,7 +122,7 @@ async def test_a_closed_site_lives_while_it_is_at_the_relay(certs: Path, tmp_pat
             assert record.alive
             await listener.close()
             await until(lambda: not record.alive)
-            assert record.cause == "crash"
+            assert record.cause == "crash" and "its link or its proxy is down" in record.reason
             await site.die()
 
 
@@ -160,6 +160,25 @@ async def test_a_proxy_that_refuses_is_named_at_once(
             await client.status()
         assert password not in str(refused.value)
         await client.close()
+
+
+@pytest.mark.parametrize(("cut_s", "lines"), [(600.0, 0), (0.0, 2)])
+async def test_behind_a_proxy_only_an_outage_that_lasts_is_logged(
+    certs: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    cut_s: float,
+    lines: int,
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.coordinator.client._CUT_S", cut_s)
+    with closed_address() as closed:
+        client = Client(closed, credentials=Credentials.load(certs, "worker-0"), proxy=closed)
+        client._note_connected()
+        for _ in range(3):
+            client._note_unreachable("cut")
+        client._note_connected()
+        await client.close()
+    assert len([r for r in caplog.records if r.name.endswith("coordinator.client")]) == lines
 
 
 @pytest.mark.parametrize(

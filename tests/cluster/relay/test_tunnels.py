@@ -9,7 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from gossamer.cluster.net.certs import issue
+from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.relay.dialer import Dialer, Target
+from gossamer.cluster.relay.listener import PortListener
+from gossamer.cluster.relay.pipes import Tasks
+from gossamer.cluster.relay.protocol import Server, ServerAway, TunnelSettings
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed
@@ -71,7 +75,9 @@ def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(certs: Path
     run(main())
 
 
-def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(certs: Path) -> None:
+def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(
+    certs: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         async with relayed_sites(certs, keepalive_s=1.0) as sites:
             ends = [await sites.add_closed(), await sites.add_closed()]
@@ -87,7 +93,9 @@ def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(certs: P
             await sites.start_relay()
             await asyncio.gather(under_way, later)
             assert not is_in_chunks(ends)
-            assert any("transfers wait for up to 120 s" in line for line in sites.warnings)
+            assert f"none answers ({sites.address}: " in caplog.text
+            assert "transfers wait for up to 120 s" in caplog.text
+            assert "truncated" not in caplog.text
 
     run(main())
 
@@ -157,3 +165,21 @@ def test_another_member_at_a_private_address_is_not_taken_for_the_peer(certs: Pa
             assert paths([closed]) == {(2, 0): "direct", (2, 1): "relayed"}
 
     run(main())
+
+
+async def test_callers_share_one_search_for_a_path(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = TunnelSettings("127.0.0.1:1", Credentials.load(certs, "worker-0"))
+    dialer = Dialer(settings, PortListener(settings, Tasks(), lambda: None), lambda *_: None)
+    target = Target.of_server(Server(address="127.0.0.2:1", tls_name="worker-1"))
+    searches = itertools.count(1)
+
+    async def fail(*_: object) -> None:
+        await asyncio.sleep(0)
+        raise ServerAway(f"search {next(searches)}")
+
+    monkeypatch.setattr(dialer, "_try_all", fail)
+    for text in "search 1", "search 2":
+        errors = await asyncio.gather(*map(dialer.find, [target] * 8), return_exceptions=True)
+        assert {(type(error), str(error)) for error in errors} == {(ServerAway, text)}

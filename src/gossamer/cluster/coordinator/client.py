@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import uuid
 from collections import Counter
@@ -64,6 +65,7 @@ SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`
 AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
 _PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_CUT_S = 2.0  # a proxy may end connections regularly, so shorter outages behind one are not logged
 _TEMPORARY = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
@@ -142,6 +144,7 @@ class Client:
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
+        self._quiet_until_s: float | None = None  # set during an outage that is not logged yet
         self._random = random.Random(uuid.uuid4().int)  # spreads the retries
         self._call_timeout_s = call_timeout_s(keepalive_s)
         self._channel = open_channel(
@@ -494,7 +497,11 @@ class Client:
         await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
 
     def _note_unreachable(self, why: str) -> None:
-        if self.connected:
+        now_s = asyncio.get_running_loop().time()
+        if self.connected and self.proxy is not None:
+            self._quiet_until_s = now_s + _CUT_S
+        elif self.connected or now_s >= (self._quiet_until_s or math.inf):
+            self._quiet_until_s = None
             _log.warning("the coordinator at %s is out of reach (%s)", self.address, why)
         elif self._away_since_s is None:
             what = "no coordinator answers at %s (%s); it is waited for, up to %g s"
@@ -514,8 +521,9 @@ class Client:
             self._away_since_s = asyncio.get_running_loop().time()
 
     def _note_connected(self) -> None:
-        if self._away_since_s is not None:
+        if self._away_since_s is not None and self._quiet_until_s is None:
             _log.warning("connected with the coordinator at %s", self.address)
+        self._quiet_until_s = None
         self.connected = True
         self._other_run = ""
         self._away_since_s = None

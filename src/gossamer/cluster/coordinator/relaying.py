@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from typing import Literal
 
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.net.addresses import Answer, dial
@@ -45,14 +46,14 @@ class Relaying:
         """Record whether the address of a process that has joined accepts connections."""
         self._can_be_dialled[peer_id] = can_be_dialled
 
-    async def ping(self, ping: Ping) -> Answer:
+    async def ping(self, ping: Ping) -> Answer | Literal["absent"]:
         """Return whether a process that has lost its connection is still there.
 
         One that cannot be dialled shows that at the relay, which it connects to again at once.
         """
         keepalive_s = self._plan.keepalive_s
         can_be_dialled = self._can_be_dialled.get(ping.worker)  # None: it joined an earlier process
-        answer: Answer = "refused"
+        answer: Answer | Literal["absent"] = "absent"
         if can_be_dialled is not False:
             answer = await dial(ping.address, keepalive_s)
         if can_be_dialled or answer == "accepted":
@@ -62,7 +63,7 @@ class Relaying:
             await asyncio.sleep(keepalive_s / 8)
             if self.relay.is_listening(port):
                 return "accepted"
-        return answer
+        return "absent" if answer == "refused" else answer
 
     def announce(self, relay: Server, *, has_ended: bool) -> Roster:
         """Note that another relay is alive, and return whom it serves. Raises `EventRefused`."""

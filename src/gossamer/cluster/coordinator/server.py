@@ -342,6 +342,7 @@ class Coordinator:
         self._emit("warning", {"message": message})
 
     async def _ping(self, ping: Ping) -> None:
+        answer: str
         if self._relaying is None:
             answer = await dial(ping.address, self._plan.keepalive_s)
         else:

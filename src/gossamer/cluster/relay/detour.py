@@ -76,11 +76,23 @@ class Detour:
             server.setblocking(False)
             self.address = join_address(*server.getsockname())
             await self._on_open()
-            while True:
-                try:
-                    self._tasks.start(self._connect((await loop.sock_accept(server))[0]))
-                except OSError:  # the caller has left, or there are no file descriptors
-                    await asyncio.sleep(0.05)
+            # Not `sock_accept`, which logs a traceback if it is cancelled just as a caller comes.
+            is_called = asyncio.Event()
+            loop.add_reader(server, is_called.set)
+            try:
+                while await is_called.wait():
+                    is_called.clear()
+                    await self._accept(server)
+            finally:
+                loop.remove_reader(server)
+
+    async def _accept(self, server: socket.socket) -> None:
+        try:
+            self._tasks.start(self._connect(server.accept()[0]))
+        except BlockingIOError:
+            return
+        except OSError:  # the caller has left, or there are no file descriptors
+            await asyncio.sleep(0.05)
 
     async def _connect(self, local: socket.socket) -> None:
         try:

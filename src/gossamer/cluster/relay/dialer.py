@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from ssl import SSLContext
 from typing import Any, Literal, NamedTuple
+from weakref import WeakValueDictionary
 
 from grpc import StatusCode, aio
 
@@ -33,6 +35,7 @@ from gossamer.cluster.relay.protocol import (
     request_of,
 )
 
+BY_RELAY = "; by the relay at "  # in an error, between the direct path's failure and the relay's
 _NEAR_KEEPALIVES = 1.5  # in which a path without a relay must open; dropped packets cost so much
 
 
@@ -71,6 +74,16 @@ class _Awaited:
     answer: asyncio.Future[ServedPipe] = field(default_factory=asyncio.Future)
 
 
+@dataclass(eq=False)
+class _Search:
+    """The searches for one target, which run one at a time, and what the last one has found."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    count: int = 0  # of those that have ended
+    relays: tuple[Server, ...] = ()
+    outcome: Path | NoPath = DIRECT
+
+
 class Dialer:
     """Opens connections to the ports of peers, and remembers their paths.
 
@@ -92,23 +105,44 @@ class Dialer:
         self._listener = listener
         self._on_path = on_path
         self._awaited: dict[str, _Awaited] = {}  # by ticket
+        self._searches: WeakValueDictionary[Target, _Search] = WeakValueDictionary()
         self.address = ""
         self.paths: dict[Target, Path] = {}
 
     async def open(self, target: Target) -> tuple[Path, Pipe]:
         """Return a connection by the path that worked last, or by the best. Raises `NoPath`."""
-        if (path := self.paths.get(target)) is not None:
+        path = self.paths.get(target)
+        if path is not None and path.relay in (None, *self._listener.relays):
             with contextlib.suppress(NoPath):
                 return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
         path = await self.find(target)
         return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
 
     async def find(self, target: Target) -> Path:
-        """Try all paths at the same time, and return the best one that works.
+        """Return the best path that works.
+
+        Callers share a search that is under way. Each search opens several connections, and while
+        a relay is away one for each caller would swamp a proxy.
 
         Raises `NoPath`, or `ServerAway` if no relay could say that there is none.
         """
-        relays = self._listener.relays
+        search = self._searches.setdefault(target, _Search())
+        count = search.count
+        async with search.turn:
+            relays = self._listener.relays
+            if search.count == count or search.relays != relays:
+                try:
+                    search.outcome = await self._try_all(target, relays)
+                except NoPath as error:
+                    search.outcome = type(error)(str(error))  # without its frames
+                search.relays = relays
+                search.count += 1
+            if isinstance(search.outcome, NoPath):
+                raise type(search.outcome)(str(search.outcome))
+            return search.outcome
+
+    async def _try_all(self, target: Target, relays: tuple[Server, ...]) -> Path:
+        """Try all paths at the same time. Returns and raises as `find` does."""
         paths = [DIRECT, Path("server")]
         paths += [Path(kind, relay) for kind in ("callback", "relay") for relay in relays]
         tasks = Tasks()
@@ -128,7 +162,7 @@ class Dialer:
         finally:
             await tasks.close()
         is_away = all(isinstance(error, ServerAway) for error in errors[-len(relays) :])
-        raise (ServerAway if is_away else NoPath)(f"{errors[0]}; by the relay at {errors[-1]}")
+        raise (ServerAway if is_away else NoPath)(f"{errors[0]}{BY_RELAY}{errors[-1]}")
 
     async def accept(self, _: Any, context: Context) -> None:
         """Handle a call back."""
@@ -169,7 +203,7 @@ class Dialer:
                     host, port, ssl=self._tls, server_hostname=target.server.tls_name
                 )
         except (OSError, UnicodeError) as error:
-            raise NoPath(f"{target.port.address}: {str(error) or 'no answer'}") from None
+            raise NoPath(f"{target.port.address}: {_cause_of(error)}") from None
         writer.transport.abort()
 
     async def _open_by(self, path: Path, target: Target, keepalives: float) -> Pipe:
@@ -188,7 +222,7 @@ class Dialer:
             raise
         except (OSError, UnicodeError) as error:
             where = (path.relay or port).address
-            raise ServerAway(f"{where}: {str(error) or 'no answer'}") from None
+            raise ServerAway(f"{where}: {_cause_of(error)}") from None
 
     async def _be_called_back(self, relay: Server, port: MemberPort) -> Pipe:
         if not self._settings.may_dial(self.address):
@@ -224,3 +258,10 @@ class Dialer:
                     return failure
             # Or a connection that a proxy has just ended would make a relayed path look best.
             await asyncio.sleep(self._settings.keepalive_s / 16)
+
+
+def _cause_of(error: OSError | UnicodeError) -> str:
+    """Return why dialling has failed; asyncio's text for a refusal only repeats the address."""
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)
+    return str(error) or "no answer"

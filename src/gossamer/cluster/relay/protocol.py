@@ -15,6 +15,7 @@ frames are bytes; empty ones only show that the caller is alive.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -171,6 +172,7 @@ async def request_of(frame: Any, kind: type[M], context: Context) -> M:
 def failure_of(error: aio.AioRpcError, server: Server) -> NoPath:
     """Return the error for a call that has failed."""
     cause = (error.details() or error.code().name).rpartition("last error: ")[2]
+    cause = re.sub(rf"^[A-Z_]+: ipv[46]:({re.escape(server.address)}: )?", "", cause)
     refusals = ("NOT_FOUND", "PERMISSION_DENIED", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
     kind = NoPath if error.code().name in refusals else ServerAway
     return kind(f"{server.address}: {cause}")

@@ -13,7 +13,7 @@ from typing import Any, Literal, get_args
 import grpc
 
 from gossamer.cluster.net.sockets import dial_tcp
-from gossamer.cluster.relay.dialer import DIRECT, Dialer, Path, Target
+from gossamer.cluster.relay.dialer import BY_RELAY, DIRECT, Dialer, Path, Target
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Pipe, SocketPipe, Tasks, splice
 from gossamer.cluster.relay.protocol import TUNNEL, MemberPort, NoPath, ServerAway, TunnelSettings
@@ -34,13 +34,14 @@ class Tunnels:
     """The tunnels of one process. For the thread of its event loop, unless a method says otherwise.
 
     Args:
-        warn: tells the user of slower paths, and of waits.
+        warn: tells the user of slower paths. Waits are logged, as a user's loop shows a warning
+            only after its wait. None: nothing is said, as another rank of the site says it.
     """
 
     _loop: asyncio.AbstractEventLoop
 
     def __init__(
-        self, settings: TunnelSettings, warn: Callable[[str], object] = _log.warning
+        self, settings: TunnelSettings, warn: Callable[[str], object] | None = _log.warning
     ) -> None:
         self.settings = settings
         self._warn = warn
@@ -52,6 +53,7 @@ class Tunnels:
         self._kinds: dict[str, dict[bool, PathKind]] = {}  # by owner, and by "is a data port"
         self._said: set[str] = set()  # membership tests only
         self._away_since_s: dict[Target, float] = {}
+        self._reached_at: dict[str, float] = {}  # by owner
         self._is_closed = False
 
     def handlers(self) -> grpc.GenericRpcHandler:
@@ -175,25 +177,33 @@ class Tunnels:
     def _waiting_for_relay(self, target: Target) -> Iterator[None]:
         """Turn `ServerAway` into `NoPath` when the patience is over, and explain the wait."""
         patience_s = self.settings.patience_s
+        owner = target.port.owner
+        began_s = self._loop.time()
         try:
             yield
         except ServerAway as error:
+            if self._reached_at.get(owner, began_s) > began_s:
+                raise  # a search takes seconds, and the relay has come back meanwhile
             is_new = not self._away_since_s
             since_s = self._away_since_s.setdefault(target, self._loop.time())
             was_direct = self._dialer.paths.get(target) == DIRECT
             if was_direct or self._loop.time() - since_s >= patience_s:
                 raise NoPath(str(error)) from None
-            if is_new and target in self._dialer.paths:
-                self._warn(
-                    f"{_spoken(target.port.owner)} is reached through a relay, and none answers "
-                    f"({error}); transfers wait for up to {patience_s:g} s"
+            if is_new and target in self._dialer.paths and self._warn is not None:
+                _log.warning(
+                    "%s is reached through a relay, and none answers (%s); transfers wait for up "
+                    "to %g s",
+                    _spoken(owner),
+                    str(error).rpartition(BY_RELAY)[2],
+                    patience_s,
                 )
             raise
         else:
+            self._reached_at[owner] = self._loop.time()
             self._away_since_s = {
                 other: since_s
                 for other, since_s in self._away_since_s.items()
-                if other.port.owner != target.port.owner
+                if other.port.owner != owner
             }
 
     def _note_path(self, target: Target, path: Path) -> None:
@@ -215,7 +225,7 @@ class Tunnels:
             )
 
     def _say_once(self, message: str) -> None:
-        if message not in self._said:
+        if message not in self._said and self._warn is not None:
             self._said.add(message)
             self._warn(message)
 

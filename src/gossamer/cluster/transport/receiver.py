@@ -17,7 +17,12 @@ from grpc import aio
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.cluster.net.channels import caller_of, common_name_of
+from gossamer.cluster.net.channels import (
+    CONNECT_KEEPALIVES,
+    STALL_KEEPALIVES,
+    caller_of,
+    common_name_of,
+)
 from gossamer.cluster.net.revocations import why_revoked
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import Arrival, DataPath
@@ -59,6 +64,8 @@ _FIRST_LOOK_S = 0.05  # at a payload that is being fetched; the waits double up 
 _WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
 _RETRIED = (Reason.TRUNCATED, Reason.UNREACHABLE)  # a broken connection looks like the first
+# Each side has tunnels of its own, so a sender may notice much later that a relay has vanished.
+_REROUTE_KEEPALIVES = STALL_KEEPALIVES + 2 * CONNECT_KEEPALIVES
 
 Context = aio.ServicerContext[bytes, bytes]
 Box = Inbox | LetterInbox
@@ -176,7 +183,8 @@ class Receiver:
 
     def _await_retry(self, box: Box, entry: IncomingMessage) -> None:
         route = self.route_to(entry.header.sender)
-        box.broken(entry, RetryWait(self.limits.keepalive, route.is_restored_soon))
+        keepalives = _REROUTE_KEEPALIVES if route.path == "relayed" else 1
+        box.broken(entry, RetryWait(keepalives * self.limits.keepalive, route.is_restored_soon))
 
     def _box_of(self, header: Header) -> Box:
         return self.inbox if header.note is None else self.mailbox
@@ -442,6 +450,9 @@ class Receiver:
         if refused.reason in ORDINARY:
             return
         peer = common_name_of(context) or context.peer().rpartition(":")[0]
+        tunnels = self.data_path.ends.tunnels
+        if refused.reason is Reason.TRUNCATED and tunnels and tunnels.kind_of(peer) != "direct":
+            return  # a relay or a proxy may end a connection at any time
         if (refused.reason, peer) not in self._warned and len(self._warned) < _WARNINGS_MAX:
             self._warned.add((refused.reason, peer))
             _log.warning(
