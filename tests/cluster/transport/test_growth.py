@@ -60,6 +60,14 @@ def test_no_path_gets_more_than_the_most() -> None:
     assert max(fetch(search_on(), 300.0, needing(1000))) == CONNECTIONS_MAX
 
 
+@pytest.mark.parametrize("healthy_s", [0.0, 10.0])
+def test_connections_that_lower_the_rate_are_given_up(healthy_s: float) -> None:
+    search = search_on()
+    fetch(search, healthy_s, needing(CONNECTIONS_MAX))
+    fetch(search, 10.0, lambda count: LINE / 4 if count > 32 else needing(32)(count))
+    assert search.count == 32
+
+
 def test_a_short_line_keeps_one_connection_even_if_it_seemed_long_at_first() -> None:
     search = search_on()
     assert fetch(search, 1.5, needing(8))[-1] > 1

@@ -163,7 +163,9 @@ class ConnectionSearch:
             self._samples_left = self._review  # soon at first: a busy moment may have misled it
             self._review = min(2 * self._review, _REVIEW_MAX)
         if not has_paid:  # a count that has paid is doubled: too few cost far more than too many
-            self._use(min(2 * count, self.count) if len(self._levels) > 2 else count)
+            has_harmed = level.rate < (1 - _FALL_LEAST) * before.rate  # threads take CPU time
+            has_reserve = len(self._levels) > 2 and not has_harmed
+            self._use(min(2 * count, self.count) if has_reserve else count)
 
     def _watch(self, level: _Level) -> None:
         """Search again if the rate has fallen, and from time to time, as paths change.
@@ -174,13 +176,14 @@ class ConnectionSearch:
         is_low = best.gain_over(level) > _FALL_LEAST * best.rate
         self._low_samples = self._low_samples + 1 if is_low else 0
         self._samples_left -= 1
-        if self._low_samples == _FALLEN_SAMPLES:
+        has_fallen = self._low_samples == _FALLEN_SAMPLES
+        if has_fallen and self.count < CONNECTIONS_MAX:
             self._levels = []
             self._samples_left = self._low_samples = 0
             self._search(level)
-        elif self._samples_left == 0:
+        elif has_fallen or self._samples_left == 0:
             self._levels = []
-            self._low_samples = 0
+            self._samples_left = self._low_samples = 0
             self._use(max(1, self.count // 4))  # so the count can fall as well
 
     def _connection_rate(self) -> float | None:
