@@ -29,7 +29,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import PayloadCorrupt
 
-LIMITS = Limits(chunked_max=FIRST_BYTES - 1)
+LIMITS = Limits(chunked_max=1)  # a receiver may advise a multiple of it
 """For the probe's transport: also on a thin line its payloads go the way of a run's large ones."""
 
 LONGEST_S = 240.0  # of one measurement
