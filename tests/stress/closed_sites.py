@@ -341,6 +341,10 @@ def check(name: str, folder: Path) -> str:
     """Run a method, and return what was found. Raises `Failed`."""
     with sites_in(folder / name) as sites:
         trial = Trial(sites, name, is_closed=True)
+        if trial.has_syncers:  # its workers do not wait while paths are sought
+            for round_index in 1, 2:
+                trial.reach(round_index)
+                time.sleep(AWAY_S)
         trial.reach(3)
         trial.check_paths()
         trial.kill_relays()
