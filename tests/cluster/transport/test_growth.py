@@ -68,6 +68,14 @@ def test_connections_that_lower_the_rate_are_given_up(healthy_s: float) -> None:
     assert search.count == 32
 
 
+def test_a_rate_that_the_processor_limits_adds_no_connections_when_it_falls() -> None:
+    search = search_on()
+    counts = []
+    for limit in 10 * [LINE, 0.6 * LINE, 0.35 * LINE]:
+        counts += fetch(search, 3.0, lambda count, most=limit: min(count * LINE / 4, most))
+    assert max(counts) <= 16
+
+
 def test_a_short_line_keeps_one_connection_even_if_it_seemed_long_at_first() -> None:
     search = search_on()
     assert fetch(search, 1.5, needing(8))[-1] > 1

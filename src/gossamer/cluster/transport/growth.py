@@ -18,6 +18,7 @@ SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time 
 _STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
 _GAIN_LEAST = 0.25  # of the rate; a smaller rise may be noise
 _FALL_LEAST, _FALLEN_SAMPLES = 0.2, 2  # of the best rate of a search, so often in a row
+_USED_LEAST = 0.25  # of what each connection can carry; below that something else is the limit
 _WARM_ROUND_TRIPS = 6  # TCP's slow start, which is not measured
 _SAMPLE_ROUND_TRIPS = 4
 _SAMPLE_S_LEAST = 0.25
@@ -154,8 +155,8 @@ class ConnectionSearch:
         count = before.connections
         self._levels.append(level)
         has_paid = level.gain_over(before) >= _GAIN_LEAST * before.rate
-        if has_paid and self.count < CONNECTIONS_MAX:
-            factor = 4 if self.count < _STEPS_OF_FOUR_UNTIL else 2
+        if has_paid and self._may_need_more(level):
+            factor = 4 if 4 * self.count <= _STEPS_OF_FOUR_UNTIL else 2
             self._use(min(factor * self.count, CONNECTIONS_MAX))
             return
         self._samples_left = _REVIEW_MAX
@@ -177,7 +178,7 @@ class ConnectionSearch:
         self._low_samples = self._low_samples + 1 if is_low else 0
         self._samples_left -= 1
         has_fallen = self._low_samples == _FALLEN_SAMPLES
-        if has_fallen and self.count < CONNECTIONS_MAX:
+        if has_fallen and self._may_need_more(level):
             self._levels = []
             self._samples_left = self._low_samples = 0
             self._search(level)
@@ -185,6 +186,14 @@ class ConnectionSearch:
             self._levels = []
             self._samples_left = self._low_samples = 0
             self._use(max(1, self.count // 4))  # so the count can fall as well
+
+    def _may_need_more(self, level: _Level) -> bool:
+        """Return whether the connections may be the limit, and there can be more.
+
+        Where the processor is, the rate varies widely, and each fall would add to their number.
+        """
+        capacity = level.connections * (self._connection_rate() or 0.0)
+        return self.count < CONNECTIONS_MAX and level.rate >= _USED_LEAST * capacity
 
     def _connection_rate(self) -> float | None:
         return max((each.rate / each.connections for each in self._levels), default=None)
