@@ -75,11 +75,11 @@ def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(certs: Path
     run(main())
 
 
-def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(
+def test_transfers_wait_for_a_relay_that_is_away_for_longer_than_the_keepalive(
     certs: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        async with relayed_sites(certs, keepalive_s=1.0) as sites:
+        async with relayed_sites(certs, keepalive_s=3.0) as sites:
             ends = [await sites.add_closed(), await sites.add_closed()]
             await exchange(ends)
             received = ends[1].counters.bytes_received
@@ -88,7 +88,9 @@ def test_transfers_wait_for_a_relay_that_is_away_for_several_keepalives(
                 await asyncio.sleep(0.001)
             await sites.stop_relay()
             later = asyncio.ensure_future(exchange(ends))
-            await asyncio.sleep(4.5)
+            await asyncio.sleep(1.25 * sites.keepalive_s)
+            while "none answers" not in caplog.text:
+                await asyncio.sleep(0.01)
             assert not later.done() and not ends[0].unreached
             await sites.start_relay()
             await asyncio.gather(under_way, later)

@@ -72,7 +72,7 @@ def test_a_rate_that_the_processor_limits_adds_no_connections_when_it_falls() ->
     search = search_on()
     counts = []
     for limit in 10 * [LINE, 0.6 * LINE, 0.35 * LINE]:
-        counts += fetch(search, 3.0, lambda count, most=limit: min(count * LINE / 4, most))
+        counts += fetch(search, 5.0, lambda count, most=limit: min(count * LINE / 4, most))
     assert max(counts) <= 16
 
 
