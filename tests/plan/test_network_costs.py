@@ -142,10 +142,10 @@ def test_rarer_checkpoints_shorten_the_pause() -> None:
     assert each - never == pytest.approx(4 * (fourth - never)) and fourth > never
 
 
-def test_a_relay_has_carried_both_directions_of_a_pair() -> None:
-    rates = [[0, 5, 5], [5, 0, 4], [5, 3, 0]]
+def test_a_relay_has_carried_each_direction_of_a_pair_alone() -> None:
+    rates = [[0, 3, 3], [3, 0, 4], [3, 3, 0]]
     site = network_of_pairs(rates, relayed={(1, 2), (2, 1)}).workers[0]
-    assert site.upload == site.download == 7
+    assert site.upload == site.download == 4
 
 
 def test_faster_lines_include_the_relay_and_leave_what_tcp_limits() -> None:

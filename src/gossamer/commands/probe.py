@@ -71,7 +71,7 @@ def probe(
     Start it at every site: one listens as worker 0, and the others join it. `gossamer plan` takes
     the file with --link, and a recipe with network = "links.toml". Exits with 3 if two sites cannot
     reach each other. It sends as a run would, which takes a few seconds for each partner nearby and
-    half a minute for a distant one, and says what limits each pair: rate, window or loss.
+    a minute for a distant one, and says what limits each pair: rate, window or loss.
 
     Sites that accept no connection leave out --listen. Worker 0 is their relay, so start it where
     the run's coordinator will be.

@@ -185,11 +185,10 @@ def network_of_pairs(
     """Return the network in which each pair, when it has the links for itself, has these values.
 
     A site sends and receives as fast as it does with its best partner, whatever the number of
-    partners; so much can be known from pairs. The relay's site has also carried both directions of
-    each relayed pair at once.
+    partners; so much can be known from pairs. The relay's site has also carried each relayed pair.
 
     Args:
-        rates: bytes per second from row to column, while data flow in both directions.
+        rates: bytes per second from row to column.
         latencies: seconds one way; None: none.
         startups: seconds; see `PairLink.startup`.
         limits: what limits each rate.
@@ -200,9 +199,8 @@ def network_of_pairs(
     upload = [max(rates[i][j] for j in sites if j != i) for i in sites]
     download = [max(rates[i][j] for i in sites if j != i) for j in sites]
     for i, j in relayed:
-        carried = rates[i][j] + (rates[j][i] if (j, i) in relayed else 0.0)
-        upload[relay] = max(upload[relay], carried)
-        download[relay] = max(download[relay], carried)
+        upload[relay] = max(upload[relay], rates[i][j])
+        download[relay] = max(download[relay], rates[i][j])
 
     def path(i: int, j: int) -> PairLink:
         known = {"latency": latencies, "startup": startups, "limit": limits}

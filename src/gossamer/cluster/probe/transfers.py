@@ -1,9 +1,11 @@
-"""Measures a path by sending as a run does: large payloads, back to back, both ways at once.
+"""Measures a path by sending as a run does: large payloads, back to back.
 
-1. Both sites send until the number of connections has settled in both directions, and each has
-   timed what it receives for a while after that: the rate.
+1. Each site in turn sends until the number of connections has settled, and the other has timed what
+   it receives for a while after that: the rate. Endless streams in both directions would show how
+   they divide a relay or a processor, which in a run each has to itself once the other has ended.
 2. On a long path both pause, as for a round's training, and then send for a few seconds. What that
    takes beyond latency and rate is the startup: the request's round trip, and TCP's slow start.
+   They send at the same time, as in a run, unless they would share a relay's line.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from statistics import fmean
 from typing import Any, get_args
 
@@ -32,7 +35,7 @@ from gossamer.errors import PayloadCorrupt
 LIMITS = Limits(chunked_max=1)  # a receiver may advise a multiple of it
 """For the probe's transport: also on a thin line its payloads go the way of a run's large ones."""
 
-LONGEST_S = 240.0  # of one measurement
+LONGEST_S = 360.0  # of one measurement
 
 # Durations in round trips, as TCP and the search for the number of connections proceed by those.
 _AHEAD_TRIPS = 16  # under way: a message takes several, and queues lengthen them
@@ -102,20 +105,19 @@ class _Measurement:
         if kind == "relayed" and 0 in (own, self._peer):  # by worker 0 itself: no third site
             kind = "tunnel"
         self._trip_s = min(first.latency_s + peers_latency_s, _TRIP_MAX_S)
-        timing = asyncio.ensure_future(self._time_arrivals())
+        if own > self._peer:
+            await _together(self._time_arrivals(), self._take("stream"))
         following = asyncio.ensure_future(self._follow_departures())
-        await _together(
-            timing,
-            following,
-            self._send("stream", first.rate, until=lambda: timing.done() and following.done()),
-            self._take("stream"),
-        )
+        await _together(following, self._send("stream", first.rate, until=following.done))
+        if own < self._peer:
+            await _together(self._time_arrivals(), self._take("stream"))
         (rate, connections, connection_rate, is_settled), tcp = following.result()
         if not rate > 0:
             raise PayloadCorrupt(f"worker {self._peer} has measured no rate")
         startup_s = 0.0
         if self._trip_s >= _LONG_TRIP_S:
-            lost_s = fmean([await self._burst(f"burst{i}", rate) for i in range(_BURSTS)])
+            burst = partial(self._burst, rate=rate, takes_turns=kind == "relayed")
+            lost_s = fmean([await burst(f"burst{i}") for i in range(_BURSTS)])
             startup_s = max(lost_s - 2 * first.latency_s, 0.0)
         return Finding(
             latency_s=first.latency_s,
@@ -200,14 +202,21 @@ class _Measurement:
         connections = [] if ends.port is None else ends.lender.connections()
         return {each: usage for each in connections if (usage := each.usage()) is not None}
 
-    async def _burst(self, kind: str, rate: float) -> float:
+    async def _burst(self, kind: str, rate: float, *, takes_turns: bool) -> float:
         """Send for a few seconds after a pause, and return the time beyond that of the bytes."""
         self._tell(f"before-{kind}")
         await self._hear(f"before-{kind}", 0, LONGEST_S)
         await asyncio.sleep(max(_PAUSE_TRIPS * self._trip_s, self._seconds))
         num_bytes = round(rate * max(_BURST_TRIPS * self._trip_s, 2 * self._seconds))
-        sending = asyncio.ensure_future(self._send(kind, rate, most_bytes=num_bytes))
-        await _together(sending, self._take(kind))
+        taking = asyncio.ensure_future(self._take(kind))
+
+        async def send() -> tuple[int, float]:
+            if takes_turns and self._transport.worker > self._peer:
+                await taking
+            return await self._send(kind, rate, most_bytes=num_bytes)
+
+        sending = asyncio.ensure_future(send())
+        await _together(sending, taking)
         sent_bytes, took_s = sending.result()
         return took_s - sent_bytes / rate
 
