@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import AdvertiseOption, log_with_times, require_cluster_extra
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.shell import print_note
 from gossamer.utils.signals import signals_call
 
@@ -28,6 +31,7 @@ def relay(
         typer.Option(metavar="HOST:PORT", help="Address at which it listens; it may be port 443."),
     ],
     advertise: AdvertiseOption = None,
+    json: JsonOption = False,
 ) -> None:
     """Start a relay for sites that accept no connection, in place of the coordinator's own.
 
@@ -38,6 +42,8 @@ def relay(
     Examples:
 
         gossamer relay --join 10.0.0.1:443 --certs certs --listen 10.0.0.8:443
+
+        gossamer relay --join hub:443 --certs certs --listen 0.0.0.0:443 --advertise relay:443
     """
     log_with_times()
     require_cluster_extra()
@@ -53,6 +59,12 @@ def relay(
     credentials = Credentials.load(certs, RELAY_NAME)
     allow_many_sockets()
 
+    def print_address(address: str) -> None:
+        print_note(f"relay at {address}")
+        if json:
+            print_json({"schema_version": SCHEMA_VERSION, "address": address})
+            sys.stdout.flush()  # whoever reads it needs it now, and the relay continues
+
     async def work() -> None:
         serving = asyncio.create_task(
             serve_relay(
@@ -60,7 +72,7 @@ def relay(
                 listen=listen,
                 advertise=advertise,
                 credentials=credentials,
-                on_start=lambda address: print_note(f"relay at {address}"),
+                on_start=print_address,
             )
         )
 
