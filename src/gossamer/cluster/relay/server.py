@@ -198,6 +198,8 @@ class RelayService:
         """Yield a member that may have one more stream of a kind; refuse all others."""
         caller, task = caller_of(context), asyncio.current_task()
         assert caller is not None and task is not None
+        # If a first write is cancelled, gRPC repeats its headers, and the stream never ends.
+        await context.send_initial_metadata(())
         if caller.edition < self._edition_of(caller.name):
             await self._refuse(context, why_revoked(caller.name))
         await self._check_member(context, caller.name)
