@@ -17,7 +17,7 @@ Rate = Annotated[float, Field(gt=0, le=1e12)]  # bytes per second
 
 
 class TcpEvidence(Message):
-    """What the sender's kernel has counted while the rate was timed."""
+    """The counts of the sender's kernel while the rate was timed."""
 
     least_round_trip_s: Seconds
     round_trip_s: Seconds  # the mean

@@ -55,7 +55,7 @@ _ADVICE = {
 
 
 class Verdict(NamedTuple):
-    """What limits a path.
+    """The limit of a path.
 
     Args:
         limit: of the path with all its connections; None: not known.

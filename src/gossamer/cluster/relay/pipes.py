@@ -129,7 +129,7 @@ class CalledPipe(Pipe):
                 await pipe.write(packed(request))
             if await pipe._call.read() != b"":
                 raise ServerAway(f"{server.address} has hung up")
-        except BaseException as error:
+        except BaseException as error:  # a cancellation must close the channel too
             await pipe.close()
             if isinstance(error, aio.AioRpcError):
                 raise failure_of(error, server) from None

@@ -109,7 +109,7 @@ class ServerAway(NoPath):
 
 @dataclass(frozen=True)
 class TunnelSettings:
-    """What the tunnels of one process have in common.
+    """The settings that all tunnels of one process share.
 
     Args:
         relay: HOST:PORT of the first relay, which names the others.

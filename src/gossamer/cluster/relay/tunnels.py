@@ -103,7 +103,7 @@ class Tunnels:
         try:
             with self._waiting_for_relay(target):
                 path, far = await self._dialer.open(target)
-        except BaseException:
+        except BaseException:  # a cancellation must close the socket too
             await near.close()
             raise
         self._splice(near, far, target, path)
@@ -161,7 +161,7 @@ class Tunnels:
                 theirs, ours = socket.socketpair()
                 try:
                     await self.connect(target, ours)
-                except BaseException:
+                except BaseException:  # a cancellation must close the socket too
                     theirs.close()
                     raise
                 return theirs

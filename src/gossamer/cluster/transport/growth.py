@@ -32,7 +32,7 @@ _AHEAD_S_LEAST = 0.1  # a busy process may not read for so long
 
 @dataclass(frozen=True, slots=True)
 class PathState:
-    """What has been measured of the path from one data port.
+    """The measurements of the path from one data port.
 
     Args:
         connections: that it uses at present.

@@ -24,7 +24,7 @@ _CONTROL_UNTAKEN = 16 << 20
 
 
 class RetryWait(NamedTuple):
-    """How long to wait for a sender's retry, and whether to wait so long once more."""
+    """The time to wait for a sender's retry, and the condition for waiting once more."""
 
     seconds: float
     is_extended: Callable[[], bool]

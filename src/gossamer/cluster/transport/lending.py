@@ -32,7 +32,7 @@ def advice_for(path: PathState, line_rate: float) -> Advice:
 
 
 class Lending:
-    """What a sender knows of its path to one peer."""
+    """A sender's choice between chunks and lending, for its path to one peer."""
 
     def __init__(self) -> None:
         self._round_trip_s = math.inf
