@@ -10,13 +10,14 @@ import json
 import lzma
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.tasks.data.documents import Document, document_of
 from gossamer.tasks.data.tokenizer import library
 from gossamer.utils.text_files import decode
 
@@ -31,7 +32,7 @@ _EACH_LINE = "each line must be one object (`jq -c .[] FILE` writes those of a l
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Part of a text.
+    """Part of a text, or a whole conversation.
 
     Args:
         text: may be empty.
@@ -39,7 +40,7 @@ class Piece:
         done: the share of the whole corpus that has been read, 0 to 1.
     """
 
-    text: str
+    text: Document
     ends: bool
     done: float
 
@@ -142,7 +143,7 @@ class TextFiles(Corpus):
                 yield Piece(text, ends, (before + read) / total)
             before += size
 
-    def _read(self, path: Path, size: int) -> Iterator[tuple[str, bool, int]]:
+    def _read(self, path: Path, size: int) -> Iterator[tuple[Document, bool, int]]:
         """Pieces of text, whether each ends one, and the bytes of the file that are read."""
         if kind_of(path) == PARQUET:
             yield from self._read_parquet(path, size)
@@ -152,7 +153,7 @@ class TextFiles(Corpus):
             for text, ends in read(file):
                 yield text, ends, position()
 
-    def _read_lines(self, file: IO[bytes]) -> Iterator[tuple[str, bool]]:
+    def _read_lines(self, file: IO[bytes]) -> Iterator[tuple[Document, bool]]:
         for number, line in enumerate(file, start=1):
             if not line.strip():
                 continue
@@ -163,9 +164,9 @@ class TextFiles(Corpus):
                 raise ValueError(f"line {number} is no JSON ({error}); {_EACH_LINE}") from None
             if not isinstance(row, dict):
                 raise ValueError(f"line {number} is no JSON object; {_EACH_LINE}")
-            yield text_of(row, self._column, f"line {number}"), True
+            yield document_of(row, self._column, f"line {number}"), True
 
-    def _read_parquet(self, path: Path, size: int) -> Iterator[tuple[str, bool, int]]:
+    def _read_parquet(self, path: Path, size: int) -> Iterator[tuple[Document, bool, int]]:
         parquet = library("pyarrow.parquet")
         try:
             with parquet.ParquetFile(path) as file:
@@ -176,7 +177,7 @@ class TextFiles(Corpus):
                     read = size * done // file.metadata.num_rows
                     for value in batch.column(0).to_pylist():
                         row = {self._column: value}
-                        yield text_of(row, self._column, f"a row before {done}"), True, read
+                        yield document_of(row, self._column, f"a row before {done}"), True, read
         except ConfigError:
             raise
         except (OSError, ValueError) as error:  # pyarrow's errors are ValueErrors
@@ -191,20 +192,6 @@ def _read_text(file: IO[bytes]) -> Iterator[tuple[str, bool]]:
         yield decode(piece, first_line=line).replace("\r\n", "\n"), not following
         line += piece.count(b"\n")
         piece = following
-
-
-def text_of(row: Mapping[str, Any], column: str, where: str) -> str:
-    """The text in a row; an empty one for null. Raises `ValueError` for anything else."""
-    text = row.get(column)
-    if text is None and column in row:
-        return ""
-    if not isinstance(text, str):
-        known = [name for name, value in row.items() if isinstance(value, str)]
-        raise ValueError(
-            f"{where} has no text in the column {column!r}; set task.column to one that has "
-            f"({', '.join(known) or 'there is none'})"
-        )
-    return text
 
 
 class HubTexts(Corpus):
@@ -240,7 +227,7 @@ class HubTexts(Corpus):
         """Yield each row as one text."""
         for number, row in enumerate(self._rows, start=1):
             try:
-                text = text_of(row, self._column, f"row {number}")
+                text = document_of(row, self._column, f"row {number}")
             except ValueError as error:
                 raise ConfigError(f"data: {error}") from None
             yield Piece(text, True, number / len(self._rows))

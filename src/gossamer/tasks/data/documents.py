@@ -1,0 +1,115 @@
+"""Documents, which are texts or conversations, and how one is taken from a table's row."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from typing import Any
+
+Conversation = list[dict[str, Any]]
+"""Messages, at least one. Each has the strings "role" and "content", and may have other keys."""
+Document = str | Conversation
+
+DEFAULT_COLUMN = "text"
+RECORD_MAX = 1 << 26  # characters in a row of a table; a long novel has 3 million
+_CHAT_COLUMNS = ("messages", "conversations", "conversation")
+_SHAREGPT_KEYS = {"from": "role", "value": "content"}
+_SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
+_SHOWN_MAX = 40  # characters of a value in a message
+
+
+def too_long(where: str) -> ValueError:
+    """Return the error for a record beyond `RECORD_MAX`."""
+    return ValueError(
+        f"{where} begins a record of more than {RECORD_MAX:,} characters, which is the limit; "
+        f"divide it, or save the text as a .txt file, which may have any length"
+    )
+
+
+def find_column(column: str, names: Collection[str]) -> str | None:
+    """Return the one of `names` that `column` means, in any letter case; None if there is none.
+
+    The default also means a column of conversations. Raises `ValueError` if several fit.
+    """
+    if column in names:
+        return column
+    for wanted in (column, *(_CHAT_COLUMNS if column == DEFAULT_COLUMN else ())):
+        found = [name for name in names if name.strip().casefold() == wanted.casefold()]
+        if len(found) > 1:
+            raise ValueError(f"it has the columns {found}; set task.column to one of them")
+        if found:
+            return found[0]
+    return None
+
+
+def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
+    """Return the document in a row; an empty text for null. Raises `ValueError` if it has none."""
+    name = find_column(column, row)
+    if name is None:
+        raise ValueError(f"{where} has no text in the column {column!r}; {_advice(row)}")
+    value = row[name]
+    if isinstance(value, str) and value.startswith("[") and name.casefold() in _CHAT_COLUMNS:
+        value = _parsed(value, where)  # as CSV has to store a list
+    if value is None or value == []:
+        return ""
+    if isinstance(value, str):
+        if len(value) > RECORD_MAX:
+            raise too_long(where)
+        return value
+    if _is_conversation(value):
+        return [_message_of(message, where) for message in value]
+    raise ValueError(
+        f"{where} has no text in the column {name!r}, but {_shown(value)}; {_advice(row)}"
+    )
+
+
+def _is_conversation(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(one, dict) for one in value)
+
+
+def _parsed(value: str, where: str) -> Any:
+    try:
+        return json.loads(value)
+    except ValueError:
+        raise ValueError(
+            f"{where} has messages that are no JSON ({_shown(value)}); save the table as JSON "
+            f"Lines or Parquet"
+        ) from None
+
+
+def _message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Return a message with "role" and "content", also for ShareGPT's "from" and "value"."""
+    message = {}
+    for key, value in given.items():
+        if value is not None:  # Parquet gives each message the keys of all others
+            name = _SHAREGPT_KEYS.get(key.lower(), key.lower())
+            message[name if name in ("role", "content") else key] = value
+    role = message.get("role")
+    content = message.get("content", "" if "tool_calls" in message else None)
+    if _is_conversation(content) and all(isinstance(part.get("text"), str) for part in content):
+        content = "".join(part["text"] for part in content)
+    if not isinstance(role, str) or not isinstance(content, str):
+        raise ValueError(
+            f"{where} has {_shown(given)} among its messages; each needs a 'role' and a text as "
+            f"'content' (or 'from' and 'value')"
+        )
+    return {**message, "role": _SHAREGPT_ROLES.get(role.lower(), role.lower()), "content": content}
+
+
+def _advice(row: Mapping[str, Any]) -> str:
+    """Return what to do about a row without the column."""
+    usable = [name for name, value in row.items() if isinstance(value, str)]
+    for name, value in row.items():
+        if value and _is_conversation(value) and {"role", "from"} & set(value[0]):
+            usable.append(name)
+        elif value and isinstance(value, list | dict) and not usable and len(row) <= 3:
+            return (
+                f"each row must be an object of its own (if they are in {name!r}, "
+                f"`jq -c '.{name}[]' FILE` writes them so; in pandas use orient=\"records\")"
+            )
+    return f"set task.column to one that has ({', '.join(usable) or 'there is none'})"
+
+
+def _shown(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
