@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.sharding import ShardedTensor
+from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 
@@ -68,9 +69,10 @@ class ParameterLayout:
     def of(cls, model: nn.Module) -> ParameterLayout:
         """The layout of a model's trainable parameters.
 
-        Raises `ConfigError` for a model with nothing to train, with complex weights, or with lazy
-        ones, whose shapes are not known yet.
+        Raises `ConfigError` for a model with nothing to train, with complex or sparse weights, or
+        with lazy tensors, whose shapes are not known yet.
         """
+        _check_shapes_known(model)
         named = [(n, p) for n, p in model.named_parameters() if p.requires_grad]
         names: dict[nn.Parameter, list[str]] = {parameter: [] for _, parameter in named}
         for name, parameter in model.named_parameters(remove_duplicate=False):
@@ -174,14 +176,27 @@ def _modules(names: Iterable[str]) -> list[str]:
     return sorted({".".join(path[:depth]) for path in paths for depth in (1, 2)})
 
 
+def _check_shapes_known(model: nn.Module) -> None:
+    for kind, named in (("parameter", model.named_parameters()), ("buffer", model.named_buffers())):
+        if name := next((name for name, tensor in named if nn.parameter.is_lazy(tensor)), None):
+            raise ConfigError(
+                f"{kind} {name!r} has no shape yet: run one batch through the model in the task's "
+                f"`build` or before `gm.join`, or use a module that is not lazy"
+            )
+
+
 def _check_parameter(name: str, parameter: nn.Parameter) -> None:
-    if nn.parameter.is_lazy(parameter):
-        raise ConfigError(
-            f"parameter {name!r} has no shape yet: run one batch through the model in the task's "
-            f"`build`, or use a module that is not lazy"
-        )
     if not parameter.is_floating_point():
-        raise ConfigError(f"parameter {name!r} is {parameter.dtype}; floats expected")
+        raise ConfigError(
+            f"parameter {name!r} is {parameter.dtype}; floats expected: keep it as "
+            f"`torch.view_as_real(...)`, and use `torch.view_as_complex` in `forward`"
+        )
+    # A subclass that wraps a dense tensor may allow copies; its user finds out.
+    if (kind := unusual_kind(parameter)) and not hasattr(parameter, "__tensor_flatten__"):
+        raise ConfigError(
+            f"parameter {name!r} is {kind}, and trained parameters must be dense: train its values "
+            f"as a dense parameter, and build the tensor from them in `forward`"
+        )
 
 
 def merge(slices: Iterable[slice]) -> tuple[slice, ...]:

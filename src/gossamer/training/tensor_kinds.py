@@ -1,0 +1,79 @@
+"""Tensors that are not dense and alone in their memory: sparse, quantised, wrapped, overlapping."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+
+def unusual_kind(tensor: Tensor) -> str | None:
+    """Return why a tensor's values cannot be copied to a flat vector and back; None if they can."""
+    if hasattr(tensor, "to_local"):  # sharded over a site
+        return None
+    if hasattr(tensor, "__tensor_flatten__"):
+        return f"a {type(tensor).__name__}"
+    if tensor.is_nested or tensor.is_quantized:
+        return "nested" if tensor.is_nested else "quantised"
+    if tensor.layout is not torch.strided:
+        return f"of layout {tensor.layout}"
+    steps = zip(tensor.shape, tensor.stride(), strict=True)
+    is_expanded = tensor.numel() and any(size > 1 and not stride for size, stride in steps)
+    return "expanded" if is_expanded else None
+
+
+def dense_parts(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield ordinary tensors that together hold this process's values of any tensor."""
+    if hasattr(tensor, "to_local"):
+        yield from dense_parts(tensor.to_local())
+    elif hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            if isinstance(inner := getattr(tensor, name), Tensor):
+                yield from dense_parts(inner)
+    elif tensor.is_nested:
+        yield from tensor.unbind()
+    elif tensor.is_quantized:
+        yield tensor.int_repr()
+    elif tensor.is_mkldnn:
+        yield tensor.to_dense()
+    elif tensor.layout is not torch.strided:
+        entries = tensor.detach().to_sparse_coo().coalesce()
+        yield from (entries.indices(), entries.values())
+    else:
+        yield tensor.data.as_subclass(Tensor).resolve_conj().resolve_neg()
+
+
+def overlapping(named: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:
+    """Yield the names of each two tensors that have an element in common."""
+    spans = sorted(
+        (str(tensor.device), *_span(tensor), name)
+        for name, tensor in named.items()
+        if tensor.numel() and not tensor.is_meta
+        if not hasattr(tensor, "to_local") and unusual_kind(tensor) is None
+    )
+    for index, (device, _, stop, name) in enumerate(spans):
+        for later in range(index + 1, len(spans)):
+            other_device, start, _, other = spans[later]
+            if other_device != device or start >= stop:
+                break
+            if _meet(named[name], named[other]):
+                yield name, other
+
+
+def _span(tensor: Tensor) -> tuple[int, int]:
+    """Return the addresses of a tensor's first byte, and of the one after its last."""
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.element_size()
+
+
+def _meet(first: Tensor, second: Tensor) -> bool:
+    """Return whether tensors with overlapping spans share an element; columns of one do not."""
+    size = first.element_size()
+    if second.element_size() != size:
+        return True
+    start, stop = _span(first)
+    marks = torch.zeros((max(stop, _span(second)[1]) - start) // size, dtype=torch.bool)
+    marks.as_strided(first.shape, first.stride()).fill_(True)
+    offset = (second.data_ptr() - start) // size
+    return bool(marks.as_strided(second.shape, second.stride(), offset).any())
