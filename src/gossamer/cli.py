@@ -11,6 +11,7 @@ import gc
 import io
 import os
 import platform
+import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -64,6 +65,7 @@ USER_MISTAKE = 2
 RUN_FAILED = 3
 INTERRUPTED = 130
 BROKEN_PIPE = 141
+_NO_MEMORY = re.compile("can't allocate memory|out of memory")  # PyTorch's, on the CPU and on GPUs
 
 # Newer typers carry a click of their own, so its base error is found through typer.
 ClickException: type[Exception] = next(
@@ -179,6 +181,13 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return INTERRUPTED  # what there is to say was said where it happened
     except (GossamerError, OSError) as error:
         return _print_error("\n".join([f"error: {error}", *_notes(error)]), RUN_FAILED)
+    except (MemoryError, RuntimeError) as error:
+        if isinstance(error, RuntimeError) and not _NO_MEMORY.search(str(error)):
+            raise
+        detail = f" ({_one_line(str(error))})" if str(error) else ""
+        advice = "choose fewer workers, a smaller model or smaller batches"
+        line = f"error: out of memory{detail}; {advice}"
+        return _print_error("\n".join([line, *_notes(error)]), RUN_FAILED)
     except ClickException as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # the help was shown
             return _print_error(

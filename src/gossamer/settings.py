@@ -11,8 +11,7 @@ from typing import Any, get_args
 from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, field_validator
 
 from gossamer.errors import ConfigError, nearest
-
-_SHOWN_MAX = 80  # characters of what was given
+from gossamer.utils.limits import WHOLE_NUMBER_MAX, shortened
 
 # pydantic's messages in the terms of TOML.
 _EXPECTED = {
@@ -52,6 +51,13 @@ class Settings(BaseModel):
                 raise ValueError(f"a number expected; got {value!r}")
         return value
 
+    @field_validator("*", mode="after")
+    @classmethod
+    def _fits_64_bits(cls, value: object) -> object:
+        if isinstance(value, int) and abs(value) > WHOLE_NUMBER_MAX:
+            raise ValueError("a whole number below 2^64 expected; got a larger one")
+        return value
+
 
 def explain(error: ValidationError, model: type[BaseModel], prefix: str = "") -> str:
     """Return a fault of a pydantic error as one line: where, what was given, what is allowed.
@@ -80,8 +86,7 @@ def _given(fault: Any) -> str:
     """Return the given value, where the message does not speak of it: only our own checks do."""
     if fault["type"] in ("missing", "value_error", "assertion_error"):
         return ""
-    text = repr(fault.get("input"))
-    return f"; got {text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + '...'}"
+    return f"; got {shortened(repr(fault.get('input')))}"
 
 
 def _names_at(loc: list[str], model: type[BaseModel]) -> list[str]:

@@ -15,6 +15,7 @@ from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_beh
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.utils.fingerprint import first_difference
+from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
 
@@ -93,8 +94,8 @@ class CoordinatorSettings(FoundingSettings):
         default="127.0.0.1:0", description="HOST:PORT at which it listens; port 0: any free one"
     )
     store: Path = Field(description="SQLite file in which it keeps the state of the run")
-    workers: int = Field(ge=1, le=3000, description="number of planned workers")
-    syncers: int = Field(default=0, ge=0, le=64, description="number of syncers")
+    workers: int = Field(ge=1, le=CLUSTER_WORKERS_MAX, description="number of planned workers")
+    syncers: int = Field(default=0, ge=0, le=SYNCERS_MAX, description="number of syncers")
     newcomers: bool = Field(default=False, description="workers that were not planned can join")
     rounds: int = Field(ge=1, description="number of rounds")
     deadline: Duration = Field(

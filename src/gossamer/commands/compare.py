@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -24,6 +25,7 @@ from gossamer.commands.options import (
 )
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.experiments.pool import usable_cores
+from gossamer.utils.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
@@ -45,7 +47,7 @@ DEMO_METHODS = {
 # There is nothing to save; and a plan is a simulation, whatever runtime the recipe is for.
 UNTRAINED = ('run.numerics="none"', "run.batched=false", "run.checkpoint_every=0", "run.world=sim")
 
-_RANGE = re.compile(r"[\d.]+[^,/]*\.\.[\d.]+[^,/]*")  # 1e-3..1e-1, and no path
+_RANGE = re.compile(r"(?=[^,/]*$)[\d.].*\.\.[\d.].*")  # 1e-3..1e-1, and no path
 
 ResumeOption = Annotated[
     Path | None,
@@ -88,6 +90,7 @@ JobsOption = Annotated[
     typer.Option(
         metavar="N",
         min=1,
+        max=JOBS_MAX,
         help="Number of runs at the same time. With more than one, each uses one CPU "
         "thread unless run.threads is set.",
     ),
@@ -156,13 +159,21 @@ def compare(
     if recipe is None or not any((methods, sweeps, seeds, ranges)):
         raise ConfigError("give a RECIPE and --method, --sweep, --seeds or --tune; or --resume DIR")
     _check_keys([*(sweeps or []), *(ranges or [])])
+    axes = _axes_of(sweeps or [])
+    num_labels = len(methods or [""]) * math.prod(map(len, axes))
+    check_limit(
+        num_labels * ((seeds or 1) + (tries if ranges else 0)),
+        RUNS_MAX,
+        "compare: runs",
+        "give fewer --method, values of --sweep, --seeds or --tries, as they multiply",
+    )
     base = load_recipe(recipe, changes or [])
     if (jobs > 1 or on == "ray") and base.run.threads is None:  # the same bits wherever they run
         base = base.model_copy(update={"run": base.run.model_copy(update={"threads": 1})})
     entries = entries_of(
         methods or [""],
         own=base.method.name,
-        points=points_of(sweeps or []),
+        points=list(itertools.product(*axes)),
         seeds=[None] if seeds is None else range(base.seed, base.seed + seeds),
     )
     tuning = Tuning(tuple(ranges), tries, base.seed + (seeds or 1)) if ranges else None
@@ -181,8 +192,8 @@ def _check_keys(varied: Sequence[str]) -> None:
             raise ConfigError(f"{key} is given twice; one --sweep or --tune can vary it")
 
 
-def points_of(sweeps: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return every combination of the values of sweeps, each as KEY=VALUE for each sweep.
+def _axes_of(sweeps: Sequence[str]) -> list[list[str]]:
+    """Return the values of each sweep, as KEY=VALUE.
 
     Raises `ConfigError` for one that is not KEY=A,B,...
     """
@@ -202,7 +213,7 @@ def points_of(sweeps: Sequence[str]) -> list[tuple[str, ...]]:
                 f"--tune searches a range"
             )
         axes.append([f"{key.strip()}={value.strip()}" for value in split])
-    return list(itertools.product(*axes))
+    return axes
 
 
 def plan_time(
@@ -305,7 +316,7 @@ def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | Non
         try:
             prepare(replace(entry, changes=(*entry.changes, *tuned)).recipe(base))
         except ConfigError as error:
-            raise ConfigError(f"{entry.label}: {error}") from None
+            raise ConfigError(f"{shortened(entry.label, 200)}: {error}") from None
 
 
 def run_comparison(

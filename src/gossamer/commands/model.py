@@ -12,6 +12,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.limits import SAMPLE_LENGTH_MAX, check_limit
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ def sample(
     """
     from gossamer.training.generate import stream
 
+    check_limit(length, SAMPLE_LENGTH_MAX, "--length: bytes or tokens")
     writer = _writer_of(run)
     pieces = stream(writer, prompt, length=length, temperature=temperature, seed=seed)
     if json:

@@ -12,6 +12,7 @@ import typer
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import JobsOption, beside, print_findings, run_cells
+from gossamer.utils.limits import GOODPUT_STEPS_MAX, WORKERS_MAX
 
 if TYPE_CHECKING:
     from gossamer.reproduce.findings import Findings
@@ -35,13 +36,20 @@ def plan_goodput(
     learners: Annotated[
         list[int] | None,
         typer.Option(
-            "--learners", min=2, help="Number of learners that share the chips. Repeatable."
+            "--learners",
+            min=2,
+            max=WORKERS_MAX,
+            help="Number of learners that share the chips. Repeatable.",
         ),
     ] = None,
     step_time: Annotated[str, typer.Option(help="Time of an inner step.")] = _STEP_TIME,
     learner_steps: Annotated[
         int,
-        typer.Option(min=24, help="Number of simulated steps for each cell, over all learners."),
+        typer.Option(
+            min=24,
+            max=GOODPUT_STEPS_MAX,
+            help="Number of simulated steps for each cell, over all learners.",
+        ),
     ] = _LEARNER_STEPS,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the failures.")] = 0,
     jobs: JobsOption = 2,

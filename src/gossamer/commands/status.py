@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import tomllib
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,7 +16,7 @@ from gossamer.commands.processes import CertsOption, ProxyOption, require_cluste
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command
-from gossamer.utils.text_files import read_text
+from gossamer.utils.text_files import parse_toml, read_text
 
 if TYPE_CHECKING:
     from gossamer.cluster.coordinator.client import Client
@@ -158,7 +157,7 @@ def _certificates_of(folder: Path) -> Path | None:
         named = recipe.cluster.certificates
     elif config.is_file():  # not loaded as a recipe, which would import PyTorch and the user's code
         try:
-            named = tomllib.loads(read_text(config)).get("cluster", {}).get("certificates")
+            named = parse_toml(read_text(config)).get("cluster", {}).get("certificates")
         except ValueError as error:
             raise ConfigError(f"cannot read {str(config)!r}: {error}") from None
     return None if named is None else Path(named)

@@ -7,6 +7,7 @@ from pydantic import Field
 from gossamer.errors import ConfigError
 from gossamer.settings import Settings
 from gossamer.training.task import Task, Writes
+from gossamer.utils.limits import SAMPLES_MAX
 
 
 class Measure(Settings):
@@ -25,7 +26,10 @@ class Measure(Settings):
     )
 
     samples: int = Field(
-        0, ge=0, description="number of texts that the averaged model writes at each evaluation"
+        0,
+        ge=0,
+        le=SAMPLES_MAX,
+        description="number of texts that the averaged model writes at each evaluation",
     )
 
     def validate_for(self, task: Task) -> None:

@@ -34,7 +34,8 @@ from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
 from gossamer.utils.class_loading import located, reference_to
-from gossamer.utils.text_files import find_file, read_text
+from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
+from gossamer.utils.text_files import find_file, parse_toml, read_text
 from gossamer.utils.units import WITH_UNITS
 
 S = TypeVar("S", bound=Settings)
@@ -207,12 +208,14 @@ def read_toml(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot read {str(path)!r}: {error}") from None
     try:
-        return tomllib.loads(text)
+        return parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         position = re.search(r"at line (\d+)", str(error))
         lines = text.split("\n")
-        line = f": {lines[int(position[1]) - 1]!r}" if position else ""
+        line = f": {shortened(lines[int(position[1]) - 1])!r}" if position else ""
         raise ConfigError(f"{str(path)!r} is not valid TOML: {error}{line}") from None
+    except ValueError as error:
+        raise ConfigError(f"cannot read {str(path)!r}: {error}") from None
 
 
 def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
@@ -243,7 +246,16 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
         sections["cluster"] = sections["cluster"].located(base)
     if "seed" in values:
         sections["seed"] = values["seed"]
-    return Recipe(**sections)
+    return _within_limits(Recipe(**sections))
+
+
+def _within_limits(recipe: Recipe) -> Recipe:
+    """Return the recipe. Raises `ConfigError` for more processes than a coordinator takes."""
+    if recipe.run.world == "cluster":
+        workers, syncers = recipe.train.workers, recipe.method.num_syncers
+        check_limit(workers, CLUSTER_WORKERS_MAX, "train.workers: workers as real processes")
+        check_limit(syncers, SYNCERS_MAX, "method.syncers: syncers as real processes")
+    return recipe
 
 
 def read_network(given: object, base: Path) -> Any:
@@ -332,7 +344,7 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     train = recipe.train
     if recipe.run.numerics == "none" and method.makes_own_steps:
         train = with_own_steps(train)  # nothing is trained, so no setting of the recipe is ignored
-    return recipe.model_copy(update={"method": method, "train": train})
+    return _within_limits(recipe.model_copy(update={"method": method, "train": train}))
 
 
 def with_changes(recipe: Recipe, changes: Sequence[str], *, base: Path | None = None) -> Recipe:

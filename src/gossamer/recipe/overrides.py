@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.utils.limits import NESTING_MAX, check_limit, shortened
+from gossamer.utils.text_files import parse_toml
 
 
 def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
@@ -17,6 +19,7 @@ def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[st
         keys = [key.strip() for key in dotted.split(".")]
         if not equals or not all(keys):
             raise ConfigError(f"--set {text!r}: KEY=VALUE expected, such as train.workers=4")
+        check_limit(len(keys), NESTING_MAX, "--set: parts of a key", "check its dots")
         table = result
         for depth, key in enumerate(keys[:-1], start=1):
             inner = table.setdefault(key, {})
@@ -30,11 +33,16 @@ def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[st
 
 
 def parse_value(text: str) -> Any:
-    """Return the TOML number, boolean, string, array or inline table in `text`; else `text`."""
+    """Return the TOML number, boolean, string, array or inline table in `text`; else `text`.
+
+    Raises `ConfigError` for one that is beyond the limits.
+    """
     try:
-        parsed = tomllib.loads(f"value = {text}")
+        parsed = parse_toml(f"value = {text}")
     except tomllib.TOMLDecodeError:
         return text
+    except ValueError as error:
+        raise ConfigError(f"the value {shortened(text)!r}: {error}") from None
     value = parsed["value"]
     simple = list(parsed) == ["value"] and isinstance(value, bool | int | float | str | list | dict)
     return value if simple else text

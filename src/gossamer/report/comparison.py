@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -117,16 +117,16 @@ def entries_of(
 
     Labels and folders of methods that are repeated get a number.
     """
-    labels: list[str] = []
-    folders: list[str] = []
+    labels: set[str] = set()
+    folders: set[str] = set()
     entries = []
     for text, changes in itertools.product(written, points):
-        labels.append(_unique(label_with(text or own, changes), labels))
+        label = _unique(label_with(text or own, changes), labels)
         for seed in seeds:
-            name = labels[-1] if len(seeds) == 1 else f"{labels[-1]} seed {seed}"
+            name = label if len(seeds) == 1 else f"{label} seed {seed}"
             name = re.sub(r"[^A-Za-z0-9_.+=-]+", "-", name)[:_NAME_MAX].strip("-.") or "run"
-            folders.append(_unique(name, folders))
-            entries.append(ComparedRun(labels[-1], folders[-1], text, tuple(changes), seed))
+            folder = _unique(name, folders, str.lower)  # some file systems ignore the case
+            entries.append(ComparedRun(label, folder, text, tuple(changes), seed))
     return entries
 
 
@@ -319,10 +319,12 @@ def is_comparison(path: Path) -> bool:
     return (path / "methods.json").is_file()
 
 
-def _unique(name: str, taken: Sequence[str]) -> str:
+def _unique(name: str, taken: set[str], key: Callable[[str], str] = str) -> str:
+    """Return the name, with a number if its `key` is taken, and add that key to `taken`."""
     candidate = name
     number = 1
-    while candidate in taken:
+    while key(candidate) in taken:
         number += 1
         candidate = f"{name}-{number}"
+    taken.add(key(candidate))
     return candidate

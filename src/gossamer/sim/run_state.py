@@ -33,6 +33,7 @@ from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
+from gossamer.utils.limits import WORKERS_MAX, check_limit
 from gossamer.utils.seeding import derive_seed
 
 
@@ -64,7 +65,8 @@ def count_peers(method: Method, num_workers: int, faults: Faults) -> int:
 
     Raises `ConfigError` if workers are to join a method that has a fixed number of them.
     """
-    newcomers = len(faults.join_times)
+    newcomers = sum(join.count for join in faults.joins)
+    check_limit(num_workers + newcomers, WORKERS_MAX, "faults.joins: workers, with train.workers")
     if newcomers and not method.takes_newcomers:
         raise ConfigError(
             f"faults.joins: the workers of {method.name} need each other in every round, so their "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -12,6 +12,7 @@ from gossamer.errors import ConfigError
 from gossamer.settings import Settings
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
+from gossamer.utils.limits import BATCH_SIZE_MAX, WORKERS_MAX
 from gossamer.utils.units import Count
 
 # Settings that only some choices of another setting read.
@@ -36,7 +37,7 @@ class Training(Settings):
     own, and different values here are refused.
     """
 
-    workers: int = Field(8, ge=1, description="number of workers")
+    workers: int = Field(8, ge=1, le=WORKERS_MAX, description="number of workers")
     rounds: int = Field(60, ge=1, description="number of rounds")
     tokens: Count | None = Field(
         None,
@@ -45,8 +46,10 @@ class Training(Settings):
         "methods that workers can join at any time; each round is an equal share of them; left "
         "out: every worker does all `rounds`",
     )
-    batch_size: int = Field(8, ge=1, description="sequences (or samples) in each batch of a worker")
-    batch_sizes: tuple[int, ...] | None = Field(
+    batch_size: int = Field(
+        8, ge=1, le=BATCH_SIZE_MAX, description="sequences (or samples) in each batch of a worker"
+    )
+    batch_sizes: tuple[Annotated[int, Field(le=BATCH_SIZE_MAX)], ...] | None = Field(
         None,
         description="one for each worker, in place of `batch_size`, for machines of unequal speed: "
         "a slower one gets a smaller batch, so that no worker waits for it, and less weight in "

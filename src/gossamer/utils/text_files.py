@@ -4,12 +4,25 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import tomllib
 from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.utils.limits import (
+    FILE_BYTES_MAX,
+    JSON_BYTES_MAX,
+    NESTING_MAX,
+    NestedTooDeeply,
+    parse_nested,
+)
 
 _SHOWN_MAX = 20  # bytes before one that cannot be read
+# TOML's parser takes quadratic time and memory for the parts of a dotted key.
+_DEEP_KEY = re.compile(
+    rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{NESTING_MAX}}}"""
+)
 
 
 def find_file(given: str | Path, base: Path) -> Path | None:
@@ -23,13 +36,17 @@ def find_file(given: str | Path, base: Path) -> Path | None:
     return next((candidate.resolve() for candidate in candidates if candidate.exists()), None)
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
     """Return the text of a file that a user gave, with "\\n" as line ends.
 
     It is in UTF-8, or in UTF-16 or UTF-32, which its first bytes show. A byte-order mark is left
-    out. Raises `OSError`, and `ValueError` with the line and the remedy for any other encoding.
+    out. Raises `OSError`, and `ValueError` with the line and the remedy for any other encoding,
+    or for a file of more than `bytes_max` bytes.
     """
-    content = path.read_bytes()
+    with path.open("rb") as file:  # a pipe or a device has no size to ask for
+        content = file.read(bytes_max + 1)
+    if len(content) > bytes_max:
+        raise ValueError(f"it has more than {bytes_max >> 20} MiB; is it the right file?")
     text = decode(content, json.detect_encoding(content))
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
@@ -37,12 +54,28 @@ def read_text(path: Path) -> str:
 def read_json_table(path: Path) -> dict[str, Any]:
     """Return the JSON object in a file that a user gave. Raises `ConfigError`."""
     try:
-        content = json.loads(read_text(path))
+        content = parse_nested(json.loads, read_text(path, JSON_BYTES_MAX))
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot read {str(path)!r}: {error}") from None
     if not isinstance(content, dict):
         raise ConfigError(f"{str(path)!r} holds no JSON object")
     return content
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Return the tables of a TOML text.
+
+    Raises `tomllib.TOMLDecodeError`, and other `ValueError`s for what is beyond the limits.
+    """
+    if _DEEP_KEY.search(text):
+        raise NestedTooDeeply
+    try:
+        tables: dict[str, Any] = parse_nested(tomllib.loads, text)
+    except (tomllib.TOMLDecodeError, NestedTooDeeply):
+        raise
+    except ValueError:  # of `int`, whose advice is for programmers
+        raise ValueError("a number has thousands of digits; give a smaller one") from None
+    return tables
 
 
 def decode(content: bytes, encoding: str = "utf-8", *, first_line: int = 1) -> str:

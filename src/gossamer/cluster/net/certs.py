@@ -34,6 +34,7 @@ from gossamer.cluster.net.expiry import AUTHORITY, ENDS_SOON
 from gossamer.cluster.net.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.errors import ConfigError
 from gossamer.utils.files import write_atomically
+from gossamer.utils.limits import CERTIFICATES_MAX, SYNCERS_MAX, check_limit
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.text_files import read_text
 
@@ -113,6 +114,8 @@ def issue(
         raise ConfigError(f"at least one worker, got {num_workers}")
     if num_syncers < 0:
         raise ConfigError(f"no syncers, or some, got {num_syncers}")
+    check_limit(num_workers, CERTIFICATES_MAX, "--workers: certificates of workers")
+    check_limit(num_syncers, SYNCERS_MAX, "--syncers: syncers")
     peer_ids = range(num_workers + num_syncers)
     names = [COORDINATOR, *(peer_name(peer_id, num_workers) for peer_id in peer_ids)]
     alternatives = [_alternative(host) for host in hosts]

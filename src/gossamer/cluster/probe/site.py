@@ -34,10 +34,11 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError, ConfigError, RunFailed
+from gossamer.utils.limits import PROBED_SITES_MAX
 
 T = TypeVar("T")
 
-WORKERS_MAX = 64
+WORKERS_MAX = PROBED_SITES_MAX
 PATIENCE_S = 600.0  # for sites to come, and for worker 0 to be there
 _TURN_S = LONGEST_S + 30.0  # for all pairs of a turn to be done, or to have failed
 _DIAL_S = 5.0

@@ -28,6 +28,7 @@ from pydantic import Field, model_validator
 from gossamer.settings import Settings
 from gossamer.sim.faults.timeline import Timeline, Window, exponential_ns
 from gossamer.sim.scheduled import to_ns
+from gossamer.utils.limits import FAULTS_PER_HOUR_MAX
 from gossamer.utils.units import Count, Duration
 
 YEAR_S = 365.0 * 86400.0
@@ -79,6 +80,11 @@ class Chaos(Settings):
     def _check(self) -> Self:
         if self.slices and not self.grow:
             raise ValueError("slices: failed ones come back with a stop to take them in; set grow")
+        if (per_hour := 3600 * self.chips / self.chip_lifetime) > FAULTS_PER_HOUR_MAX:
+            raise ValueError(
+                f"chips: at most {FAULTS_PER_HOUR_MAX:,} can fail in an hour; got {per_hour:.3g}; "
+                f"give fewer, or a longer chip_lifetime"
+            )
         return self
 
     def rate(self, num_workers: int) -> float:

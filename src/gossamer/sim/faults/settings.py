@@ -9,19 +9,19 @@ from pydantic import Field, model_validator
 
 from gossamer.settings import Settings
 from gossamer.sim.faults.chaos import Chaos
+from gossamer.utils.limits import FAULTS_PER_HOUR_MAX, WORKERS_MAX
 from gossamer.utils.units import Duration, format_duration
 
 _WORKER = Field(ge=0, description="index of the worker")
 _START = Field(ge=0, description="simulated time at which it begins")
 _DURATION = Field(gt=0, description="its duration")
-_RATE_MAX = 1e6  # faults in an hour: 278 a second
 _FIRST_KINDS = ("outages", "partitions", "slow", "hangs", "crashes")
 _LOAD_MAX = 5.0  # drawn faults of one kind that a worker has at a time, on average
 
 
 def _rate_field(what: str) -> float:
     description = f"mean number of random {what} per worker and hour"
-    value: float = Field(default=0.0, ge=0, le=_RATE_MAX, description=description)
+    value: float = Field(default=0.0, ge=0, le=FAULTS_PER_HOUR_MAX, description=description)
     return value
 
 
@@ -188,7 +188,7 @@ class JoinAt(Fault):
     """Additional workers join the run."""
 
     start: Duration = Field(gt=0, description="simulated time at which they join")
-    count: int = Field(1, ge=1, description="number of workers")
+    count: int = Field(1, ge=1, le=WORKERS_MAX, description="number of workers")
 
     def told(self) -> Iterable[str]:
         """Return how many workers join."""

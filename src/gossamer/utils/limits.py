@@ -1,0 +1,74 @@
+"""The limits on the numbers and files that users give; docs/how-to/what-works.md lists them.
+
+Each is well above real use, and is checked before anything of that size is built. So a slip of the
+finger gets one line at once, and not a machine without memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from gossamer.errors import ConfigError
+
+WORKERS_MAX = 10_000  # of a simulation, with those that join later
+CLUSTER_WORKERS_MAX = 3_000  # of a run between real processes
+SYNCERS_MAX = 64  # of such a run
+CERTIFICATES_MAX = 4_000  # of its workers, and of the thousand that may join later
+PROBED_SITES_MAX = 64
+PLANNED_SITES_MAX = 256
+GRAPH_WORKERS_MAX = 4_096  # of `gossamer topology`, which decomposes a dense matrix
+FAULTS_PER_HOUR_MAX = 1_000_000  # of one kind, that are drawn at random
+
+RUNS_MAX = 10_000  # of a comparison: methods times points times seeds, and the tries of a tuning
+JOBS_MAX = 1_024  # of these runs at a time
+PLAN_POINTS_MAX = 256  # values of a plan's sweep
+GOODPUT_STEPS_MAX = 100_000_000  # of one cell of `gossamer plan goodput`
+
+BATCH_SIZE_MAX = 1 << 24
+SAMPLES_MAX = 1_000  # texts that are written at each evaluation
+SAMPLE_LENGTH_MAX = 1_000_000  # tokens
+WHOLE_NUMBER_MAX = (1 << 64) - 1  # of any other setting
+
+NESTING_MAX = 64  # lists and tables within each other
+FILE_BYTES_MAX = 16 << 20  # of a recipe, a plan or a list of edges
+JSON_BYTES_MAX = 256 << 20  # of a config.json or a tokenizer.json
+
+
+def check_limit(given: int, most: int, what: str, advice: str = "give fewer") -> None:
+    """Raise `ConfigError` if `given` is above `most`.
+
+    Args:
+        what: the option or setting, a colon, and the things that are counted.
+    """
+    if given > most:
+        where, _, things = what.partition(": ")
+        got = f"{given:,}" if given <= WHOLE_NUMBER_MAX else "far more"
+        raise ConfigError(f"{where}: at most {most:,} {things}; got {got}; {advice}")
+
+
+class NestedTooDeeply(ValueError):
+    """A document with more than `NESTING_MAX` levels of lists and tables."""
+
+    def __init__(self) -> None:
+        super().__init__(f"lists and tables are nested more than {NESTING_MAX} deep; flatten them")
+
+
+def parse_nested(parse: Callable[[Any], Any], text: str | bytes) -> Any:
+    """Return `parse(text)`, such as of `json.loads`. Raises `NestedTooDeeply`, and what it does."""
+    try:
+        document = parse(text)
+    except RecursionError:
+        raise NestedTooDeeply from None
+    level = [document] if isinstance(document, dict | list) else []
+    for _ in range(NESTING_MAX):
+        items = (item for it in level for item in (it.values() if isinstance(it, dict) else it))
+        level = [item for item in items if isinstance(item, dict | list)]
+        if not level:
+            return document
+    raise NestedTooDeeply
+
+
+def shortened(text: str, length: int = 80) -> str:
+    """Return the beginning of a text that is too long to be quoted in a message."""
+    return text if len(text) <= length else text[:length] + "..."

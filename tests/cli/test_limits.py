@@ -1,0 +1,90 @@
+"""Beyond each limit comes one line and exit code 2, before anything is made."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import tomllib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from gossamer.errors import ConfigError
+from gossamer.recipe.loading import load_recipe
+from gossamer.recipe.overrides import parse_value
+from gossamer.report.comparison import entries_of
+from gossamer.utils import limits
+from gossamer.utils.limits import NESTING_MAX, NestedTooDeeply, parse_nested
+from gossamer.utils.text_files import parse_toml
+from stress.refused_limits import CASES, write_inputs
+
+Gossamer = Callable[..., Any]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_command_beyond_a_limit_is_refused(
+    name: str, gossamer: Gossamer, folder: Path, simulation: Any
+) -> None:
+    command, limit = CASES[name]
+    write_inputs(folder)
+    before = set(folder.iterdir())
+    outcome = gossamer(*shlex.split(command))
+    assert (outcome.code, outcome.out) == (2, "")
+    assert outcome.err == outcome.error_line + "\n"
+    assert str(limit) in outcome.err.replace(",", "")
+    assert len(outcome.err) < 400
+    assert set(folder.iterdir()) == before
+    assert simulation.calls == []
+
+
+def test_the_limits_themselves_are_allowed() -> None:
+    simulated = load_recipe(Path("digits"), [f"train.workers={limits.WORKERS_MAX}"])
+    assert simulated.train.workers == limits.WORKERS_MAX
+    real = [f"train.workers={limits.CLUSTER_WORKERS_MAX}", "run.world=cluster"]
+    assert load_recipe(Path("digits"), real).train.workers == limits.CLUSTER_WORKERS_MAX
+    entries = entries_of(["diloco"], seeds=range(limits.RUNS_MAX))
+    assert len({entry.folder for entry in entries}) == limits.RUNS_MAX
+
+
+def test_nesting_is_counted_exactly() -> None:
+    deepest = "[" * NESTING_MAX + "]" * NESTING_MAX
+    assert parse_nested(json.loads, deepest) == json.loads(deepest)
+    with pytest.raises(NestedTooDeeply):
+        parse_nested(json.loads, f"[{deepest}]")
+    for part in ("a", '"a.b"', " 'a' "):
+        text = ".".join([part] * NESTING_MAX) + " = 1"
+        assert parse_toml(text) == tomllib.loads(text)
+        with pytest.raises(NestedTooDeeply):
+            parse_toml(f"{part}.{text}")
+
+
+def test_dots_in_texts_and_numbers_are_no_nesting() -> None:
+    text = f"# {'.' * 200}\nspeeds = [{'1.5, ' * 200}]\nprompt = '{'It is so. ' * 200}'"
+    assert parse_toml(text) == tomllib.loads(text)
+
+
+def test_a_number_of_thousands_of_digits_is_refused() -> None:
+    with pytest.raises(ConfigError, match="thousands of digits"):
+        parse_value("9" * 5000)
+
+
+def test_an_allocation_that_fails_is_no_traceback(
+    gossamer: Gossamer, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for allocate in (lambda *_: torch.empty(1 << 60, dtype=torch.uint8), lambda *_: bytes(1 << 60)):
+        monkeypatch.setattr("gossamer.recipe.loading.load_recipe", allocate)
+        outcome = gossamer("train", "recipe.toml")
+        assert outcome.code == 3
+        assert outcome.error_line.startswith("error: out of memory")
+
+
+def test_the_manual_states_each_limit() -> None:
+    page = (Path(__file__).parents[2] / "docs/how-to/what-works.md").read_text(encoding="utf-8")
+    section = page.partition("## Limits")[2]
+    for name, most in vars(limits).items():
+        if name.endswith("_MAX") and not name.startswith("_"):
+            stated = f"| {most >> 20} MiB" if "BYTES" in name else f"| {most:,}"
+            assert ("| 2^64 - 1" if name == "WHOLE_NUMBER_MAX" else stated) in section, name

@@ -1,0 +1,116 @@
+"""Runs a command beyond each limit under a cap of 2 GB, and prints how it is refused.
+
+    python tests/stress/refused_limits.py [NAME...]
+
+Each has to end with exit code 2 and one line within 5 s, most of which PyTorch's import takes; so
+use a quiet machine. tests/cli/test_limits.py runs the same commands in one process.
+"""
+
+from __future__ import annotations
+
+import resource
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from gossamer.utils import limits
+
+CAP_BYTES = 2 * 10**9
+ALLOWED_S = 5.0
+
+_DEEP = "[" * 3000 + "]" * 3000
+_MANY = 10**12
+_TEN = ",".join(map(str, range(1, 11)))
+_AXES = " ".join(f"--sweep train.key{index}={_TEN}" for index in range(12))
+_PLAN = "plan --site 8xH100 --site 8xA100 --link 1Gbit/s --tokens 140B --parameters"
+_LOOPS = "--method diloco --rounds 2 --workers"
+_LEARNERS = "train digits --set method.name=decoupled_diloco --set"
+_POINTS = ",".join(map(str, range(1, limits.PLAN_POINTS_MAX + 2)))
+
+# By name: the command, and the limit that its line has to state.
+CASES: dict[str, tuple[str, int]] = {
+    "workers": (f"train digits --set train.workers={_MANY}", limits.WORKERS_MAX),
+    "swept-workers": (f"compare digits --sweep train.workers={_MANY},2", limits.WORKERS_MAX),
+    "planned-workers": (f"plan time demo --set train.workers={_MANY}", limits.WORKERS_MAX),
+    "joins": (f"{_LEARNERS} 'faults.joins=[{{start=\"1s\",count=9999}}]'", limits.WORKERS_MAX),
+    "launch": ("launch cluster --workers 3001", limits.CLUSTER_WORKERS_MAX),
+    "program": (f"launch {_LOOPS} 3001 -- true", limits.CLUSTER_WORKERS_MAX),
+    "coordinator": (f"coordinator {_LOOPS} 3001", limits.CLUSTER_WORKERS_MAX),
+    "syncers": (
+        "launch --method decoupled_diloco:syncers=65,fragments=100 --rounds 2 --workers 2 -- true",
+        limits.SYNCERS_MAX,
+    ),
+    "certificates": (f"certs --out certs --workers {_MANY}", limits.CERTIFICATES_MAX),
+    "syncer-certificates": (f"certs --out certs --workers 2 --syncers {_MANY}", limits.SYNCERS_MAX),
+    "sites": (f"{_PLAN} 7B" + " --site 8xH100" * 300, limits.PLANNED_SITES_MAX),
+    "learners": (f"plan goodput --learners {_MANY}", limits.WORKERS_MAX),
+    "learner-steps": (f"plan goodput --learner-steps {_MANY}", limits.GOODPUT_STEPS_MAX),
+    "chips": ("plan goodput --chips 1e300 --jobs 1", limits.FAULTS_PER_HOUR_MAX),
+    "sweeps": (f"compare digits {_AXES}", limits.RUNS_MAX),
+    "seeds": (f"compare digits --seeds {_MANY}", limits.RUNS_MAX),
+    "tries": (f"compare digits --tune train.beta1=0.1..0.9 --tries {_MANY}", limits.RUNS_MAX),
+    "jobs": (f"compare digits --seeds 2 --jobs {_MANY}", limits.JOBS_MAX),
+    "batch": (f"train demo --set train.batch_size={_MANY}", limits.BATCH_SIZE_MAX),
+    "samples": (f"train demo --set measure.samples={_MANY}", limits.SAMPLES_MAX),
+    "length": (f"sample run --length {_MANY}", limits.SAMPLE_LENGTH_MAX),
+    "number": (f"train digits --set train.rounds={10**400}", 64),
+    "nested-lists": ("train lists.toml", limits.NESTING_MAX),
+    "nested-keys": ("train keys.toml", limits.NESTING_MAX),
+    "nested-json": (f"{_PLAN} config.json", limits.NESTING_MAX),
+    "nested-value": (f"train digits --set seed={_DEEP}", limits.NESTING_MAX),
+    "nested-key": ("train digits --set " + "a." * 3000 + "a=1", limits.NESTING_MAX),
+    "nested-variant": (f"compare digits --method diloco:codec={_DEEP}", limits.NESTING_MAX),
+    "large-recipe": ("train large.toml", limits.FILE_BYTES_MAX >> 20),
+    "large-edges": ("topology edges --edges large.toml", limits.FILE_BYTES_MAX >> 20),
+    "large-json": (f"{_PLAN} large.json", limits.JSON_BYTES_MAX >> 20),
+}
+
+
+def write_inputs(folder: Path) -> None:
+    """Write the files that the commands name; the large ones are holes, which take no room."""
+    (folder / "lists.toml").write_text(f"seed = {_DEEP}")
+    (folder / "keys.toml").write_text("a." * 100_000 + "a = 1")
+    (folder / "config.json").write_text('{"a":' * 100_000 + "1" + "}" * 100_000)
+    for name in ("large.toml", "large.json"):
+        with (folder / name).open("wb") as file:
+            file.truncate(4 << 30)
+
+
+def _cap_memory() -> None:
+    resource.setrlimit(resource.RLIMIT_AS, (CAP_BYTES, CAP_BYTES))
+
+
+def _is_refused(name: str, folder: str) -> bool:
+    """Run one case, print its row, and return whether it was refused as it should be."""
+    words = [sys.executable, "-m", "gossamer", *shlex.split(CASES[name][0])]
+    began_s = time.monotonic()
+    try:
+        done = subprocess.run(
+            words, cwd=folder, capture_output=True, timeout=60, preexec_fn=_cap_memory, check=False
+        )
+    except subprocess.TimeoutExpired:
+        print(f"{name:20} no end within 60 s")
+        return False
+    took_s = time.monotonic() - began_s
+    lines = (done.stdout + done.stderr).decode().splitlines()
+    last = "".join(lines[-1:])[:110]
+    print(f"{name:20} {done.returncode:4} {len(lines):5} {took_s:7.1f}  {last}", flush=True)
+    return done.returncode == 2 and len(lines) == 1 and took_s <= ALLOWED_S
+
+
+def main() -> None:
+    """Run the cases that are named, or all."""
+    print(f"{'limit':20} exit lines seconds")
+    with tempfile.TemporaryDirectory() as folder:
+        write_inputs(Path(folder))
+        failed = [name for name in sys.argv[1:] or CASES if not _is_refused(name, folder)]
+    if failed:
+        sys.exit(f"not refused in one line, with exit code 2, within 5 s: {', '.join(failed)}")
+    print("all refused")
+
+
+if __name__ == "__main__":
+    main()
