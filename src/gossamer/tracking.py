@@ -7,10 +7,13 @@ without it.
 from __future__ import annotations
 
 import logging
+import os
 import queue
 import threading
+import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,8 +21,10 @@ from gossamer.errors import ConfigError
 from gossamer.utils.shell import needs_extra
 
 TrackerName = Literal["tensorboard", "wandb", "trackio"]
+_Queue = queue.SimpleQueue[tuple[int, dict[str, float]] | None]  # rounds with values; None ends
 
 _KINDS = ("round", "measure", "boundary")  # events with measurements
+_PROJECT = "gossamer"
 _PATIENCE_S = 10.0  # for a tracker that still sends when the run is over
 _log = logging.getLogger(__name__)
 
@@ -51,14 +56,41 @@ class _TensorBoard(Tracker):
         self._writer.close()
 
 
-class _WandbLike(Tracker):
-    """Weights & Biases, or trackio, which has the same interface."""
+class _Wandb(Tracker):
+    """A run in Weights & Biases, beside any that the program has or starts later."""
 
-    def __init__(self, package: str, name: str, folder: Path, settings: Mapping[str, Any]) -> None:
-        with needs_extra(package, f"tracking with {package}"):
-            module: Any = __import__(package)
-        where = {"dir": str(folder)} if package == "wandb" else {}
-        self._run = module.init(project="gossamer", name=name, config=dict(settings), **where)
+    def __init__(self, name: str, folder: Path, settings: Mapping[str, Any]) -> None:
+        with needs_extra("wandb", "tracking with wandb"):
+            wandb: Any = import_module("wandb")
+        self._run = wandb.init(
+            project=os.environ.get("WANDB_PROJECT") or _PROJECT,
+            name=name,
+            config=dict(settings),
+            dir=str(folder),
+            reinit="create_new",  # and `wandb.run` stays the program's
+            id=None if wandb.run is None else uuid.uuid4().hex[:8],  # which may have WANDB_RUN_ID
+        )
+        # A later `wandb.init`, such as a Trainer's, would return this run instead of a new one.
+        if forget := getattr(wandb.setup(), "remove_active_run", None):
+            forget(self._run)
+        # Its own steps only go forward, and would drop an evaluation that ends in a later round.
+        self._run.define_metric("round")
+        self._run.define_metric("*", step_metric="round")
+
+    def log(self, values: Mapping[str, float], round_index: int) -> None:
+        self._run.log({**values, "round": round_index})
+
+    def close(self) -> None:
+        self._run.finish()
+
+
+class _Trackio(Tracker):
+    """A run in trackio, whose current run is one for each thread: the program's stays as it is."""
+
+    def __init__(self, name: str, folder: Path, settings: Mapping[str, Any]) -> None:
+        with needs_extra("trackio", "tracking with trackio"):
+            trackio: Any = import_module("trackio")
+        self._run = trackio.init(project=_PROJECT, name=name, config=dict(settings))
 
     def log(self, values: Mapping[str, float], round_index: int) -> None:
         self._run.log(dict(values), step=round_index)
@@ -67,18 +99,19 @@ class _WandbLike(Tracker):
         self._run.finish()
 
 
-def _new_tracker(
-    tracker: TrackerName, name: str, folder: Path, settings: Mapping[str, Any]
-) -> Tracker:
-    if tracker == "tensorboard":
-        return _TensorBoard(name, folder, settings)
-    return _WandbLike(tracker, name, folder, settings)
+_TRACKERS: Mapping[str, Callable[[str, Path, Mapping[str, Any]], Tracker]] = {
+    "tensorboard": _TensorBoard,
+    "wandb": _Wandb,
+    "trackio": _Trackio,
+}
 
 
 class Tracking:
     """Sends the measurements of a run to an experiment tracker.
 
-    It is called with each event, so it fits `gm.join(..., events=gm.Tracking("wandb"))`.
+    It is called with each event, so it fits `gm.join(..., events=gm.Tracking("wandb"))`. It has
+    a run of its own there, and leaves the program's alone. Measurements after the event "end", as
+    when a notebook joins again, begin another.
 
     Args:
         tracker: its name.
@@ -99,14 +132,21 @@ class Tracking:
         settings: Mapping[str, Any] | None = None,
         warn: Callable[[str], None] = _log.warning,
     ) -> None:
-        if tracker not in ("tensorboard", "wandb", "trackio"):
+        if tracker not in _TRACKERS:
             raise ConfigError(f"tracker {tracker!r}: one of tensorboard, wandb, trackio expected")
         self._tracker = tracker
         self._warn = warn
-        self._events: queue.SimpleQueue[tuple[int, dict[str, float]] | None] = queue.SimpleQueue()
+        self._about = name, Path(folder), settings or {}
+        self._begin()
+
+    def _begin(self) -> None:
+        """Start the tracker's run in a new thread. Raises `ConfigError` without its package."""
+        self._is_closed = False
+        self._events: _Queue = queue.SimpleQueue()
         begun: queue.SimpleQueue[ConfigError | None] = queue.SimpleQueue()
-        about = name, Path(folder), settings or {}
-        self._thread = threading.Thread(target=self._follow, args=(about, begun), daemon=True)
+        self._thread = threading.Thread(
+            target=self._follow, args=(self._events, begun), daemon=True
+        )
         self._thread.start()
         try:
             missing = begun.get(timeout=_PATIENCE_S)
@@ -123,24 +163,23 @@ class Tracking:
                 for key, value in fields.items()
                 if isinstance(value, int | float) and key not in ("round", "schema_version")
             }
+            if self._is_closed:
+                self._begin()
             self._events.put((int(fields["round"]), values))
         elif kind == "end":
             self.close()
 
     def close(self) -> None:
         """End the tracker's run, and wait for it for a few seconds."""
+        self._is_closed = True
         self._events.put(None)
         self._thread.join(_PATIENCE_S)
 
-    def _follow(
-        self,
-        about: tuple[str, Path, Mapping[str, Any]],
-        begun: queue.SimpleQueue[ConfigError | None],
-    ) -> None:
+    def _follow(self, events: _Queue, begun: queue.SimpleQueue[ConfigError | None]) -> None:
         try:
-            tracker = _new_tracker(self._tracker, *about)
+            tracker = _TRACKERS[self._tracker](*self._about)
             begun.put(None)
-            while (event := self._events.get()) is not None:
+            while (event := events.get()) is not None:
                 tracker.log(event[1], event[0])
             tracker.close()
         except ConfigError as error:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping
@@ -20,7 +22,7 @@ Gossamer = Callable[..., Any]
 
 
 class FakeRun:
-    """Stands in for a run of wandb or trackio."""
+    """Stands in for a run of trackio."""
 
     def __init__(self, about: dict[str, Any]) -> None:
         self.about, self.logged, self.is_finished = (
@@ -38,23 +40,23 @@ class FakeRun:
 
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> list[FakeRun]:
-    """The runs that a stand-in for wandb was given."""
+    """The runs that a stand-in for trackio was given."""
     found: list[FakeRun] = []
 
     def init(**about: Any) -> FakeRun:
         found.append(FakeRun(about))
         return found[-1]
 
-    module = ModuleType("wandb")
+    module = ModuleType("trackio")
     module.init = init  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "wandb", module)
+    monkeypatch.setitem(sys.modules, "trackio", module)
     return found
 
 
 def test_a_tracker_gets_the_measurements_of_a_recipe(
     folder: Path, simulation: Any, gossamer: Gossamer, runs: list[FakeRun]
 ) -> None:
-    outcome = gossamer("train", "recipe.toml", "--set", "run.track=wandb", "--out", "o")
+    outcome = gossamer("train", "recipe.toml", "--set", "run.track=trackio", "--out", "o")
     assert outcome.code == 0, outcome.err
     (run,) = runs
     assert run.about["name"] == "o" and run.about["config"]["train"]["workers"] == 3
@@ -72,8 +74,8 @@ def test_a_tracker_that_raises_is_left_behind(
         raise OSError("no such host")
 
     monkeypatch.setattr(FakeRun, "log", log)
-    assert gossamer("train", "recipe.toml", "--set", "run.track=wandb", "--out", "o").code == 0
-    assert "wandb has failed, and the run continues without it: no such host" in caplog.text
+    assert gossamer("train", "recipe.toml", "--set", "run.track=trackio", "--out", "o").code == 0
+    assert "trackio has failed, and the run continues without it: no such host" in caplog.text
 
 
 def test_a_tracker_that_hangs_holds_nobody_up(
@@ -82,7 +84,7 @@ def test_a_tracker_that_hangs_holds_nobody_up(
     for_ever = threading.Event()
     monkeypatch.setattr(FakeRun, "log", lambda self, values, step: for_ever.wait())
     monkeypatch.setattr(tracking, "_PATIENCE_S", 0.01)
-    tracker = gm.Tracking("wandb")
+    tracker = gm.Tracking("trackio")
     tracker("boundary", {"round": 1, "loss": 2.0})
     tracker("end", {})
     for_ever.set()
@@ -99,7 +101,7 @@ def test_unknown_and_missing_trackers_are_refused(
 
 
 def test_only_numbers_of_measurements_are_passed_on(runs: list[FakeRun]) -> None:
-    tracker = gm.Tracking("wandb")
+    tracker = gm.Tracking("trackio")
     events: list[tuple[str, Mapping[str, Any]]] = [
         ("lost", {"worker": 1, "round": 1}),
         ("round", {"round": 2, "train_loss": 1.5, "totals": {"samples": 3}, "js_distance": None}),
@@ -108,3 +110,59 @@ def test_only_numbers_of_measurements_are_passed_on(runs: list[FakeRun]) -> None
         tracker(*event)
     tracker.close()
     assert runs[0].logged == [(2, {"train_loss": 1.5})]
+
+
+def test_a_tracker_that_has_ended_begins_another_run(runs: list[FakeRun]) -> None:
+    tracker = gm.Tracking("trackio")
+    for loss in (2.0, 1.0):
+        tracker("boundary", {"round": 1, "loss": loss})
+        tracker("end", {})
+    assert [run.logged for run in runs] == [[(1, {"loss": 2.0})], [(1, {"loss": 1.0})]]
+
+
+BESIDE_WANDB = """
+import wandb
+from gossamer import tracking
+
+tracking._PATIENCE_S = 240
+early = tracking.Tracking("wandb", name="early")
+assert wandb.run is None
+mine = wandb.init(project="mine", id="mine")
+wandb.log({"own": 1.0}, step=100)
+late = tracking.Tracking("wandb", name="late")
+for tracker in (early, late):
+    tracker("round", {"round": 3, "train_loss": 0.5})
+    tracker("measure", {"round": 2, "eval_loss": 0.75})
+    tracker("end", {})
+assert wandb.run is mine
+wandb.log({"own": 2.0}, step=101)
+wandb.finish()
+"""
+
+
+def history_in(file: Path) -> list[dict[str, float]]:
+    """Return the rows in wandb's log of a run: records with headers of 7 bytes, in one block."""
+    from wandb.proto.wandb_internal_pb2 import Record
+
+    data, rows = file.read_bytes()[7:], []
+    while data:
+        assert data[6] == 1, "a whole record"
+        end = 7 + int.from_bytes(data[4:6], "little")
+        items = Record.FromString(data[7:end]).history.item
+        row = {item.key or item.nested_key[0]: json.loads(item.value_json) for item in items}
+        rows.append({key: value for key, value in row.items() if not key.startswith("_")})
+        data = data[end:]
+    return [row for row in rows if row]
+
+
+@pytest.mark.processes
+def test_wandb_keeps_the_programs_run_and_late_evaluations(tmp_path: Path) -> None:
+    environment = {key: value for key, value in os.environ.items() if "WANDB" not in key}
+    environment |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
+    environment |= {f"WANDB_{kind}_DIR": str(tmp_path) for kind in ("CACHE", "CONFIG", "DATA")}
+    environment |= {"WANDB_X_DISABLE_STATS": "true", "WANDB_X_DISABLE_META": "true"}
+    subprocess.run([sys.executable, "-c", BESIDE_WANDB], env=environment, cwd=tmp_path, check=True)
+    found = {file.stem: history_in(file) for file in tmp_path.glob("wandb/offline-*/*.wandb")}
+    assert found.pop("run-mine") == [{"own": 1.0}, {"own": 2.0}]
+    rows = [{"round": 3, "train_loss": 0.5}, {"round": 2, "eval_loss": 0.75}]
+    assert list(found.values()) == [rows, rows]

@@ -20,6 +20,7 @@ from gossamer.sim import syncers
 from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.network import letters
 from gossamer.sim.worker import SimWorker
+from gossamer.training.engine import Engine
 
 MACHINE = {"torch": "any", "threads": 1, "device": "cpu"}
 
@@ -68,6 +69,7 @@ class Taped:
         ctx.recorder = self._tapes[place]
         ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
         ways["takes_means_early"] = ctx.takes_means_early
+        ways["norms_by_blocks"] = Engine.norms_by_blocks
         with self._tapes[place].part({**ways, **about}):
             yield
 

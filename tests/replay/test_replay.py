@@ -122,6 +122,22 @@ def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+@pytest.mark.parametrize("by_blocks", [False, True])
+def test_a_replay_clips_long_gradients_as_the_run_did(
+    by_blocks: bool, run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tapes of earlier releases do not say how, and took the norm at once."""
+    monkeypatch.setattr("gossamer.utils.tensors.NORM_AT_ONCE_MAX", 4)
+    monkeypatch.setattr("gossamer.utils.tensors._NORM_BLOCK", 3)
+    job = job_of("diloco", clip_norm=0.01)
+    with monkeypatch.context() as patch:
+        patch.setattr("gossamer.training.engine.Engine.norms_by_blocks", by_blocks)
+        parameters = simulated(job)
+    for path in run.glob(f"*/{tape.TAPE}"):
+        path.write_text(path.read_text().replace(',"norms_by_blocks":false', ""))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 @pytest.mark.parametrize("name", ["diloco", "factored_gossip"])
 def test_a_replay_sends_as_far_ahead_as_the_run_did(
     name: str, run: Path, monkeypatch: pytest.MonkeyPatch

@@ -28,6 +28,7 @@ from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
 from gossamer.training.task import Batch, Task
+from gossamer.utils.tensors import norm_of
 
 _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far more
 _CREDIT = 4  # discarded results after which a worker's steps are done alone
@@ -273,7 +274,7 @@ class BatchedEngine(Engine):
             for engine, replica in active:
                 replica.learning_rate = engine.learning_rate(replica)
                 engine._count(replica, 1, float("nan"))
-            norms = torch.linalg.vector_norm(gradients, dim=1)
+            norms = norm_of(gradients)
             losses[:count] += values + 0 * norms  # not finite where one of them is not
             if (most := self.training.clip_norm) > 0:
                 gradients.mul_((most / norms).clamp_(max=1.0)[:, None])

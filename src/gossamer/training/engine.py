@@ -42,6 +42,7 @@ from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes
 from gossamer.utils.seeding import derive_seed
+from gossamer.utils.tensors import norm_of
 
 SAMPLE_LENGTH = 64  # bytes or tokens of a text that is written during a run
 
@@ -83,6 +84,9 @@ class Engine:
         real: False puts everything on the meta device, where tensors have shapes and no storage.
         trains: False for an engine that only evaluates, and takes no memory for a gradient.
     """
+
+    norms_by_blocks = True
+    """False only to replay a tape from before `norm_of`, whose long gradients were clipped less."""
 
     def __init__(
         self,
@@ -299,7 +303,7 @@ class Engine:
             self._collect_gradients(total)
             self.generators.restore(drawn)
             value = self._forward_backward(replica, batch, total)
-            self._check_finite("gradient", self._number(torch.linalg.vector_norm(total)), replica)
+            self._check_finite("gradient", self._number(norm_of(total)), replica)
             if index == 0:
                 loss = value
                 self.buffer_layout.store(self.model, floats, integers)
@@ -424,7 +428,8 @@ class Engine:
         """Clip the gradient, and do one update of the inner optimizer."""
         assert replica.optimizer is not None
         replica.learning_rate = self.learning_rate(replica)
-        norm = self._number(torch.linalg.vector_norm(self._gradient))
+        measure = norm_of if self.norms_by_blocks else torch.linalg.vector_norm
+        norm = self._number(measure(self._gradient))
         self._check_finite("gradient", norm, replica)
         limit = self.training.clip_norm
         if isinstance(norm, Tensor) and limit > 0:

@@ -13,6 +13,8 @@ from torch.overrides import wrap_torch_function
 F = TypeVar("F", bound=Callable[..., Any])
 
 _VERY_FEW = 64  # values, of which Python's sum is the faster one
+NORM_AT_ONCE_MAX = 1 << 23  # values, of which PyTorch's norm in fp32 is 0.02 % too small
+_NORM_BLOCK = 1 << 17
 
 
 def as_one_call(function: F) -> F:
@@ -34,6 +36,23 @@ def is_finite(values: Tensor) -> bool:
     is_short = values.is_cpu and values.dim() == 1 and values.numel() <= _VERY_FEW
     total = sum(values.tolist()) if is_short else values.sum().item()
     return math.isfinite(total) or bool(torch.isfinite(values).all())
+
+
+def norm_of(values: Tensor) -> Tensor:
+    """Return the Euclidean norm of a vector, or of each row of a matrix, in their type.
+
+    On the CPU PyTorch adds the squares one after the other, and loses 1 % of 100 million in fp32;
+    its sums, and its norms on GPUs, do not. So long vectors go by blocks. Short ones keep the bits
+    that stored runs have.
+    """
+    norm: Callable[..., Tensor] = torch.linalg.vector_norm
+    dim = None if values.dim() == 1 else -1
+    if values.shape[-1] <= NORM_AT_ONCE_MAX or not values.is_cpu:
+        return norm(values, dim=dim)
+    if type(values) is not Tensor:  # each block of a sharded one would be a call to its ranks
+        return norm(values, dim=dim, dtype=torch.float64).to(values.dtype)
+    parts = [norm(block, dim=dim) for block in values.split(_NORM_BLOCK, dim=-1)]
+    return norm(torch.stack(parts), dim=0, dtype=torch.float64).to(values.dtype)
 
 
 def raw_bytes(payload: Tensor) -> Tensor:

@@ -46,6 +46,7 @@ from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import current_device, device_thread, numerics_of
+from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
@@ -464,6 +465,7 @@ class Process(Participant):
             "estimates_tokens": ctx.estimates_tokens,
             "answers_between_steps": ctx.answers_between_steps,
             "takes_means_early": ctx.takes_means_early,
+            "norms_by_blocks": Engine.norms_by_blocks,
         }
         return self._tape.part({**entry, **about, **ways})
 
