@@ -328,7 +328,7 @@ def test_toml_errors_name_file_and_line(tmp_path: Path) -> None:
     ("values", "message"),
     [
         ({"task": {"model": "lama-tiny"}}, r"^task: unknown model.*did you mean 'llama-tiny'\?$"),
-        ({"train": {"workers": 10**6}}, "use at most"),
+        ({"train": {"workers": 10**4, "sequence_length": 512}}, "use at most"),
         ({"method": {"name": "factored_gossip", "mix2_subset": ["nothing.*"]}}, "'nothing.*'"),
         ({"network": {"workers": [{"worker": 9}]}}, "network.workers: worker 9 is not in this run"),
         ({"timing": {"speeds": [1.0]}}, "timing.speeds: one per worker"),
