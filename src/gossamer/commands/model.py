@@ -35,7 +35,9 @@ SourceArgument = Annotated[
 def sample(
     run: RunArgument,
     *,
-    prompt: Annotated[str, typer.Option(help="Text to continue.")] = "\n",
+    prompt: Annotated[
+        str, typer.Option(help="Text to continue; after training on conversations, one to answer.")
+    ] = "\n",
     length: Annotated[int, typer.Option(help="Number of bytes or tokens to write.")] = 600,
     temperature: Annotated[
         float,
@@ -52,6 +54,7 @@ def sample(
 
         gossamer sample runs/demo-1/GlobalM1 --prompt "KING HENRY. " --length 300 --temperature 0.6
     """
+    from gossamer.tasks.data.chat import ChatTemplate
     from gossamer.training.generate import stream
 
     check_limit(length, SAMPLE_LENGTH_MAX, "--length: bytes or tokens")
@@ -60,7 +63,8 @@ def sample(
     if json:
         print_json({"prompt": prompt, "text": "".join(pieces), "seed": seed})
         return
-    sys.stdout.write(prompt)
+    if not isinstance(writer.vocabulary, ChatTemplate):  # an answer does not continue its question
+        sys.stdout.write(prompt)
     for piece in pieces:
         sys.stdout.write(piece)
         sys.stdout.flush()
@@ -79,7 +83,8 @@ def _writer_of(run: Path) -> Writer:
     about = read_json_object(folder.path / "model.json")
     window = int(about["sequence_length"])
     if about["task"] == "causal_lm":
-        return exported_writer(folder.exported, about["model"], window)
+        is_chat = about.get("chat", False)
+        return exported_writer(folder.exported, about["model"], window, is_chat=is_chat)
     if about["task"] != "text":
         raise ConfigError(f"{str(run)!r} holds a model for {about['task']}; only text is sampled")
     model = Llama(SHAPES[about["model"]])

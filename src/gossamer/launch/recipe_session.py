@@ -20,11 +20,11 @@ from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.programs import Program, RecipeProgram
 from gossamer.launch.resources import Resources
 from gossamer.launch.session import Session
-from gossamer.measure.replicas import average, measure_replicas, sha256_of
+from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
 from gossamer.membership.protocol import Role
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
-from gossamer.report.progress import sample_lines
+from gossamer.report.progress import evaluation_lines
 from gossamer.report.run_folder import RunFolder, check_folder_version
 from gossamer.runtime.memory import free_bytes
 from gossamer.training.devices import current_device, device_thread, find_device
@@ -88,6 +88,17 @@ class RecipeSession(Session):
         self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
         if self._saves_at_stop:
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
+
+    async def run(self) -> dict[str, Any]:
+        """Run and return the summary; see `Session.run`."""
+        if is_measured_first(self._plan.job.task) and not self._plan.folder.events("measure"):
+            self._measuring.append(asyncio.create_task(self._measure_start()))
+        return await super().run()
+
+    async def _measure_start(self) -> None:
+        """Evaluate the model that all workers start from, while they start."""
+        fields = await self._measurer.of_start()
+        self._record_measurement({"round": 0, "time_s": 0.0, **fields})
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
         folder = self._plan.folder.path.resolve()
@@ -163,7 +174,7 @@ class RecipeSession(Session):
 
     def _record_measurement(self, event: Mapping[str, Any]) -> None:
         self._record("measure", event)
-        for line in sample_lines(event):
+        for line in evaluation_lines(event):
             self._view.say(line)
 
     def _record_stop(self) -> None:
@@ -274,6 +285,18 @@ class Measurer:
         self._engine = None
         torch.cuda.empty_cache()
         return self._with_engine(work)
+
+    async def of_start(self) -> dict[str, Any]:
+        """Evaluate the model as it is built from the run's seed."""
+
+        def work(engine: Engine) -> dict[str, Any]:
+            _, (first,) = engine.new_replicas(1)
+            vectors = [(first.parameters, first.buffers, first.counters)]
+            return measure_replicas(engine, vectors * self._job.training.workers, settings)
+
+        settings = self._plan.recipe.measure
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._thread, self._with_engine, work)
 
     async def of_round(self, rounds: int, workers: Sequence[int]) -> dict[str, Any]:
         """Evaluate checkpoints. Raises `CheckpointError` where one is missing."""

@@ -15,13 +15,18 @@ from gossamer.measure.divergence import js_distance, js_divergence_mway
 from gossamer.measure.settings import Measure
 from gossamer.mixing.merge import mean_of
 from gossamer.training.engine import Engine
-from gossamer.training.task import StandsForText
+from gossamer.training.task import FineTunes, StandsForText, Task
 
 
 def average(vectors: Sequence[tuple[Tensor, Tensor, Tensor]]) -> tuple[Tensor, Tensor, Tensor]:
     """The averaged model: mean of parameters and float buffers, maximum of integer ones."""
     parameters, buffers, counters = zip(*vectors, strict=True)
     return mean_of(parameters), mean_of(buffers), torch.stack(counters).amax(dim=0)
+
+
+def is_measured_first(task: Task) -> bool:
+    """Return whether a run is also evaluated before training, as round 0."""
+    return isinstance(task, FineTunes) and (task.is_pretrained or task.is_chat)
 
 
 def measure_replicas(

@@ -153,7 +153,7 @@ class RunProgress:
             self._warnings += 1
             self._display.say(f"warning: {fields['message']}")
         if kind == "measure":
-            for line in sample_lines(fields):
+            for line in evaluation_lines(fields):
                 self._display.say(line)
 
     def share(self) -> float:
@@ -180,9 +180,10 @@ class RunProgress:
         return f"{position}{self.label}: {self.share():.0%}" + (f" · {info}" if info else "")
 
 
-def sample_lines(event: Mapping[str, Any]) -> list[str]:
-    """Return the sample texts of an evaluation, one for each line."""
-    return [
+def evaluation_lines(event: Mapping[str, Any]) -> list[str]:
+    """Return the lines of an evaluation: its sample texts, and the loss before training."""
+    loss = event.get("eval_loss") if event["round"] == 0 else None
+    return ([] if loss is None else [f"before training: eval loss {loss:.4f}"]) + [
         f"round {event['round']} writes: {' '.join(text.split())}"
         for text in event.get("samples", ())
     ]

@@ -7,8 +7,8 @@ metrics.jsonl       one event a line, with `schema_version` and `kind`
 summary.json        the figures of the finished run
 checkpoints/        from which a stopped run resumes (of a cluster run: worker-NNN/round-NNNNNN/)
 workers.safetensors the parameters of each worker at the end, [M, P]
-model.safetensors   the averaged model; model.json says how to build it
-model/              the same as transformers loads it, of tasks that can write it so
+model.safetensors   the averaged model, or its adapters; model.json says how to build it
+model/              the same as transformers or peft loads it, of tasks that can write it so
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from gossamer.recipe.loading import Recipe, dump_recipe, flat, load_recipe, read
 from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
 from gossamer.tracking import Tracking
-from gossamer.training.task import Exports, Task
+from gossamer.training.task import Exports, FineTunes, Task
 from gossamer.utils.checkpoint_folders import (
     FolderLock,
     complete,
@@ -175,10 +175,10 @@ class RunFolder:
         kept = read_json_object(self.path / DATA)
         for name, digest in _digests_of_data(recipe).items():
             if digest != kept.get(name, digest):
+                given = getattr(recipe.task, name) or "the model's own"
                 raise ConfigError(
-                    f"cannot resume {str(self.path)!r}: the files of task.{name} "
-                    f"({getattr(recipe.task, name)}) have changed since the run began; put them "
-                    f"back, or start a new run"
+                    f"cannot resume {str(self.path)!r}: the files of task.{name} ({given}) have "
+                    f"changed since the run began; put them back, or start a new run"
                 )
 
     def has_other_code(self, recipe: Recipe) -> bool:
@@ -264,6 +264,9 @@ class RunFolder:
             return
         with written_atomically(self.exported) as temporary:
             task.export(averaged, temporary)
+        if isinstance(task, FineTunes) and task.is_chat:  # `sample` cannot ask the data
+            about = read_json_object(self.path / "model.json") | {"chat": True}
+            write_atomically(self.path / "model.json", to_json(about, indent=2) + "\n")
 
     def write_results(self, recipe: Recipe, task: Task, result: SimulationResult) -> None:
         """Write the results of a simulated run.
@@ -373,11 +376,11 @@ class FolderListener:
 
 
 def _digests_of_data(recipe: Recipe) -> dict[str, str]:
-    """Return digests of the user's own files by setting; checkpoints have the model."""
+    """Return digests of the user's own files by setting, but for what checkpoints have."""
     return {
         name: digest_of_files(path for path in paths if path.is_file())  # one may be gone since
         for name, paths in recipe.task.files().items()
-        if name != "model"
+        if name != "model" or not recipe.task.checkpoints_have_model
     }
 
 

@@ -127,7 +127,7 @@ def plan_memory(
     Args:
         method: its state is kept for each replica.
         num_syncers: how many of the replicas are those of syncers, which do not train.
-        in_processes: each worker has its own process, and so its own gradient.
+        in_processes: each worker has its own process, and so its own gradient and frozen weights.
         is_batched: the steps of all workers are computed in one pass.
         num_checkpoints: that each worker keeps in host memory.
         free: the result of `free_bytes` before the model was built; by default the current one.
@@ -141,6 +141,7 @@ def plan_memory(
     state = _state_bytes(method.init, layout)
     sure = {
         "parameters": num_workers * size,
+        "frozen parameters": layout.frozen_bytes * (num_workers if in_processes else 1),
         "moments": num_workers * moments,
         "gradient": num_workers * size if in_processes else size,
         "the method's state": num_workers * state,

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
-from gossamer.measure.replicas import average, measure_replicas, sha256_of
+from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
 from gossamer.membership.records import CHECKPOINTS_KEPT
 from gossamer.membership.settings import FoundingSettings
@@ -146,7 +146,7 @@ def simulate(
     )
     if plan is not None and plan.is_large:
         simulation.state.emit("memory", {"message": str(plan)})
-    return _run(simulation, is_alone=not isinstance(batched, JointPass))
+    return _run(simulation, is_alone=not isinstance(batched, JointPass), resumes=resume is not None)
 
 
 def _overridden(training: Training, workers: int | None, rounds: int | None) -> Training:
@@ -162,7 +162,7 @@ def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engi
     return partial(BatchedEngine, joint=batched if isinstance(batched, JointPass) else None)
 
 
-def _run(simulation: Simulation, *, is_alone: bool) -> SimulationResult:
+def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> SimulationResult:
     """Run a simulation between its "start" and "end" events, and return its result."""
     run = simulation.state
     run.emit("start", {"method": run.method.name, "workers": run.num_workers, "seed": run.seed})
@@ -172,6 +172,8 @@ def _run(simulation: Simulation, *, is_alone: bool) -> SimulationResult:
     seeded = run.engine.generators.seeded(seed) if is_alone else nullcontext()
     try:
         with light_collector(), seeded, current_device(run.engine.device):
+            if run.engine.real and not resumes and is_measured_first(run.engine.task):
+                _measure_start(run)
             simulation.run()
     except Interrupted:
         raise
@@ -181,6 +183,13 @@ def _run(simulation: Simulation, *, is_alone: bool) -> SimulationResult:
     result = _result(run)
     run.emit("end", {"summary": result.summary})
     return result
+
+
+def _measure_start(run: RunState) -> None:
+    """Evaluate the model that all workers start from."""
+    vectors = [(r.parameters, r.buffers, r.counters) for r in run.replicas[: run.num_workers]]
+    figures = measure_replicas(run.engine, vectors, run.measure)
+    run.emit("measure", {"round": 0, "time_s": 0.0, **figures})
 
 
 def prepare_engine(

@@ -8,11 +8,13 @@ from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
+import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.tasks.data.chat import ChatTemplate, has_conversations, template_files
 from gossamer.tasks.data.corpus import (
     JSON_LINES,
     PACKED,
@@ -24,8 +26,9 @@ from gossamer.tasks.data.corpus import (
     find_texts,
 )
 from gossamer.tasks.data.sequences import SequenceTask
-from gossamer.tasks.data.token_files import open_tokens, tokenize
+from gossamer.tasks.data.token_files import open_ends, open_tokens, tokenize
 from gossamer.tasks.data.tokenizer import FILE, Tokenizer, library, shipped_tokenizer
+from gossamer.tasks.models.adapters import Adapted, LoRA, base_of
 from gossamer.tasks.models.decoders import CONFIG, Decoder, OwnLlama, Pretrained
 from gossamer.tasks.models.llama import SHAPES, LlamaShape
 from gossamer.tasks.settings import TaskSettings
@@ -54,14 +57,17 @@ class CausalLMTask(SequenceTask):
         column: the one with the text, where data has columns.
         hub_subset: of a data set on the hub that has several.
         hub_split: of a data set on the hub, such as "train[:10%]".
+        lora: adapters to train in place of a pretrained model's weights; None: train the weights.
         batch_size: sequences in a worker's batch.
         sequence_length: T, the number of predicted tokens in a sequence.
         eval_sequences: held-out sequences on which a model is evaluated.
         probe_sequences: those of them on which workers' predictions are compared.
 
     The texts are joined, each with its end token, and split into sequences, so that a sequence may
-    hold parts of several texts; see `SequenceTask`. They are tokenized when they are first needed,
-    and the tokens are cached; see `token_files`. Raises `ConfigError` for invalid arguments.
+    hold parts of several texts; see `SequenceTask`. So are conversations, as the tokenizer's chat
+    template writes them, and the loss covers all of their tokens. Data are tokenized when first
+    needed, and the tokens are cached; see `token_files`. Raises `ConfigError` for invalid
+    arguments.
     """
 
     def __init__(
@@ -73,12 +79,17 @@ class CausalLMTask(SequenceTask):
         column: str = "text",
         hub_subset: str | None = None,
         hub_split: str = "train",
+        lora: LoRA | None = None,
         batch_size: int = 8,
         sequence_length: int = 128,
         eval_sequences: int = 64,
         probe_sequences: int = 2,
     ) -> None:
         self.decoder = find_decoder(model, tokenizer)
+        if lora is not None:
+            if not isinstance(lora, LoRA):
+                raise ConfigError(f"lora: LoRA(...) needed; got {lora!r}")
+            self.decoder = Adapted(self.decoder, str(model), lora)
         self._data = data
         self._column = column
         self._subset = hub_subset
@@ -119,15 +130,31 @@ class CausalLMTask(SequenceTask):
     @cached_property
     def tokens(self) -> Path:
         """Return the folder with the tokens of the texts, which are computed if it is missing."""
+        tokenizer = self.decoder.tokenizer
+        return tokenize(self._corpus, tokenizer, ChatTemplate(tokenizer) if self.is_chat else None)
+
+    @cached_property
+    def _corpus(self) -> Corpus:
         files = local_texts(self._data)
-        corpus: Corpus
-        if files is None:
-            corpus = HubTexts(
-                str(self._data), subset=self._subset, split=self._split_name, column=self._column
-            )
-        else:
-            corpus = TextFiles(files, self._column)
-        return tokenize(corpus, self.decoder.tokenizer)
+        if files is not None:
+            return TextFiles(files, self._column)
+        return HubTexts(
+            str(self._data), subset=self._subset, split=self._split_name, column=self._column
+        )
+
+    @cached_property
+    def is_chat(self) -> bool:
+        """Return whether the data are conversations."""
+        return has_conversations(self._corpus)
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Return whether training starts from pretrained weights."""
+        return self.decoder.is_pretrained
+
+    def ends(self) -> NDArray[np.int64] | None:
+        """Return the end of each conversation in the tokens; None for texts."""
+        return open_ends(self.tokens) if self.is_chat else None
 
     def read(self) -> NDArray[Any]:
         """Return the tokens of all texts, mapped into memory."""
@@ -144,28 +171,40 @@ class CausalLMTask(SequenceTask):
 
     def writer(self, model: nn.Module) -> Writer:
         """Return an object that continues texts with `model`."""
-        return writer_of(self.decoder, model, self.sequence_length)
+        return writer_of(self.decoder, model, self.sequence_length, is_chat=self.is_chat)
 
     def export(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write a model's state dict, with configuration and tokenizer, for `transformers`."""
+        """Write a model's state dict, with configuration and tokenizer, for `transformers`.
+
+        With `lora` these are the adapters alone, for `peft`.
+        """
         self.decoder.write(state, folder)
 
 
-def writer_of(decoder: Decoder, model: nn.Module, window: int) -> Writer:
-    """Return an object that continues texts with a model of this kind."""
-    return Writer(model, partial(decoder.logits, model), decoder.tokenizer, window)
+def writer_of(decoder: Decoder, model: nn.Module, window: int, *, is_chat: bool) -> Writer:
+    """Return an object that continues texts, or answers messages, with a model of this kind."""
+    logits = partial(decoder.logits, model)
+    if not is_chat:
+        return Writer(model, logits, decoder.tokenizer, window)
+    if decoder.is_pretrained:  # a long answer must not push the question out of the window
+        window = decoder.max_length
+    return Writer(model, logits, ChatTemplate(decoder.tokenizer), window)
 
 
-def exported_writer(folder: Path, model: str, window: int) -> Writer:
+def exported_writer(folder: Path, model: str, window: int, *, is_chat: bool = False) -> Writer:
     """Return an object that continues texts with a model that the task has exported.
 
     Args:
         folder: with the exported model.
         model: the task's setting `model`.
         window: tokens of context.
+        is_chat: it was trained on conversations, and a prompt is a user's message.
     """
-    decoder = find_decoder(model if model in SHAPES else folder, folder)
-    return writer_of(decoder, decoder.read(folder), window)
+    if (base := base_of(folder)) is None:
+        decoder = find_decoder(model if model in SHAPES else folder, folder)
+    else:
+        decoder = Adapted(find_decoder(base, folder), base, LoRA())
+    return writer_of(decoder, decoder.read(folder), window, is_chat=is_chat)
 
 
 def local_texts(data: str | Path) -> list[Path] | None:
@@ -183,6 +222,11 @@ def find_decoder(model: str | Path | LlamaShape, tokenizer: str | Path | None) -
         return OwnLlama(replace(shape, vocab_size=own.size), own)
     assert not isinstance(model, LlamaShape)
     source = find_model(model)
+    if (base := base_of(source)) is not None:
+        raise ConfigError(
+            f"the model {str(model)!r} is an adapter for {base!r}; to train it further resume its "
+            f"run, or save peft's merge_and_unload() of it and give that folder"
+        )
     if tokenizer is not None:
         return Pretrained(source, Tokenizer(find_tokenizer(tokenizer)))
     own_file = (source if source.is_dir() else source.parent) / FILE
@@ -281,6 +325,12 @@ class CausalLMSettings(TaskSettings):
     hub_split: str = Field(
         "train", description='split of a data set of the hub, such as "train[:10%]"'
     )
+    lora: LoRA | None = Field(
+        None,
+        description="train LoRA adapters in place of a pretrained model's weights: a table with "
+        "rank, alpha, dropout, target_modules and base_dtype, all optional",
+        examples=[{"rank": 16, "alpha": 32, "target_modules": ["q_proj", "v_proj"]}],
+    )
     eval_sequences: int = Field(
         64, ge=1, description="number of held-out sequences for the evaluation loss"
     )
@@ -290,6 +340,16 @@ class CausalLMSettings(TaskSettings):
         description="number of held-out sequences for the JS distance between the workers' "
         "predictions",
     )
+
+    @model_serializer(mode="wrap")
+    def _as_released(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out an unused `lora`, so that runs of earlier releases keep their identity."""
+        return {k: v for k, v in dump(self).items() if k != "lora" or v is not None}
+
+    @property
+    def checkpoints_have_model(self) -> bool:
+        """Return whether a run continues without the files of `model`: not so with adapters."""
+        return self.lora is None
 
     def located(self, base: Path) -> Self:
         """Return a copy with absolute paths; files are searched in `base`, then in the cwd."""
@@ -310,6 +370,9 @@ class CausalLMSettings(TaskSettings):
             found["tokenizer"] = [find_tokenizer(self.tokenizer)]
         if self.data != SHIPPED:
             found["data"] = local_texts(self.data) or [self._task().tokens / "state.json"]
+        if (files := local_texts(self.data)) and has_conversations(TextFiles(files, self.column)):
+            own = found.get("tokenizer") or [p for p in found["model"] if p.name == FILE]
+            found["tokenizer"] = [path for one in own for path in (one, *template_files(one))]
         return {name: paths for name, paths in found.items() if paths}
 
     @property
@@ -328,7 +391,8 @@ class CausalLMSettings(TaskSettings):
         return CausalLMTask(
             batch_size=batch_size,
             sequence_length=sequence_length,
-            **self.model_dump(exclude={"name"}),
+            lora=self.lora,
+            **self.model_dump(exclude={"name", "lora"}),
         )
 
 

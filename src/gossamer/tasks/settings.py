@@ -38,6 +38,11 @@ class TaskSettings(Settings):
         return {}
 
     @property
+    def checkpoints_have_model(self) -> bool:
+        """Return whether a run continues without the files of the setting `model`."""
+        return True
+
+    @property
     def architecture(self) -> str:
         """Return a description of the model, for a run's files."""
         return self.name

@@ -166,6 +166,7 @@ class Engine:
         integers = self._new(self.buffer_layout.num_integers, dtype=torch.int64)
         self.buffer_layout.store(model, floats, integers)
         rows = self._new_rows(num_workers).copy_(start)
+        trains = self.real and len(self._gradient) > 0
         replicas = [
             Replica(
                 worker=worker,
@@ -173,7 +174,7 @@ class Engine:
                 parameters=rows[worker],
                 buffers=floats.clone(),
                 counters=integers.clone(),
-                optimizer=self._new_optimizer(rows[worker]) if self.real else None,
+                optimizer=self._new_optimizer(rows[worker]) if trains else None,
                 learning_rate=learning_rate_at(0, self.training, self.total_steps),
             )
             for worker in range(num_workers)

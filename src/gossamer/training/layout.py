@@ -5,7 +5,7 @@ from __future__ import annotations
 import fnmatch
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import torch
@@ -64,6 +64,7 @@ class ParameterLayout:
     """
 
     slots: tuple[Slot, ...]
+    frozen_bytes: int = field(default=0, compare=False)  # of the model's other parameters
 
     @classmethod
     def of(cls, model: nn.Module) -> ParameterLayout:
@@ -104,7 +105,8 @@ class ParameterLayout:
             raise ConfigError(
                 "the model's trainable parameters are all empty; nothing can be trained"
             )
-        return cls(tuple(slots))
+        frozen = (p for p in model.parameters() if p not in names and not nn.parameter.is_lazy(p))
+        return cls(tuple(slots), sum(p.numel() * p.element_size() for p in frozen))
 
     @cached_property
     def numel(self) -> int:

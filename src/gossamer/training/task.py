@@ -97,6 +97,19 @@ class Writes(Protocol):
 
 
 @runtime_checkable
+class FineTunes(Protocol):
+    """A task that may start from a pretrained model, or train on conversations."""
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Return whether training starts from pretrained weights."""
+
+    @property
+    def is_chat(self) -> bool:
+        """Return whether the data are conversations, so that a prompt is a user's message."""
+
+
+@runtime_checkable
 class Exports(Protocol):
     """A task whose models other programs can load."""
 

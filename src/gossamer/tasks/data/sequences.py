@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ class SequenceTask(ABC):
     25 %, where a short text needs it for `eval_sequences`). A collection such as Shakespeare's is
     ordered by title: its tail would be a single play, while blocks spread evenly see all of them.
     What lies between the blocks is joined and split into `num_workers` contiguous shards.
+    Of conversations, whole ones are held out in place of the blocks.
 
     Args:
         batch_size: sequences in a worker's batch.
@@ -82,6 +84,10 @@ class SequenceTask(ABC):
     @abstractmethod
     def read(self) -> Ids:
         """The whole text. Called once, when it is first needed."""
+
+    def ends(self) -> NDArray[np.int64] | None:
+        """The end of each conversation in the text; None if it may be divided anywhere."""
+        return None
 
     def logits(self, model: nn.Module, ids: Tensor) -> Tensor:
         """Logits [B, T, V] of the id after each of `ids` int64 [B, T]."""
@@ -165,9 +171,11 @@ class SequenceTask(ABC):
     def split(self) -> Split:
         """The text and how it is divided; read on first use."""
         if self._split is None:
-            self._split = split_text(
-                self.read(), self.eval_sequences, self.sequence_length, noun=self.noun
-            )
+            text, sizes = self.read(), (self.eval_sequences, self.sequence_length)
+            if (ends := self.ends()) is None:
+                self._split = split_text(text, *sizes, noun=self.noun)
+            else:
+                self._split = split_conversations(text, ends, *sizes)
         return self._split
 
 
@@ -222,13 +230,13 @@ class Split:
     """A text divided into training and held-out parts.
 
     Args:
-        text: all ids.
-        held_out: (start, stop) of each held-out block in `text`, ascending.
+        text: all ids; of conversations only the held-out ones, joined.
+        held_out: (start, stop) of each held-out block in all ids, ascending.
         eval_starts: first id in `text` of each evaluation sequence, int64.
         training: the ids outside the blocks, joined.
     """
 
-    text: Ids
+    text: Ids | Spliced
     held_out: tuple[tuple[int, int], ...]
     eval_starts: NDArray[np.int64]
     training: Spliced
@@ -264,9 +272,43 @@ def split_text(
         begin = left + (right - left - size) // 2
         held_out.append((begin, begin + size))
         starts.extend(begin + size * i // count for i in range(count))
-    edges = [0, *(edge for block in held_out for edge in block), len(text)]
-    between = list(zip(edges[::2], edges[1::2], strict=True))
-    return Split(text, tuple(held_out), np.array(starts, dtype=np.int64), Spliced(text, between))
+    return Split(text, tuple(held_out), np.array(starts, dtype=np.int64), _without(text, held_out))
+
+
+def split_conversations(
+    text: Ids, ends: NDArray[np.int64], eval_sequences: int, sequence_length: int
+) -> Split:
+    """Hold out whole conversations, evenly spread, and cut the evaluation sequences from them.
+
+    Raises `ConfigError` where that takes more than a quarter of the tokens, or all conversations.
+    """
+    window = sequence_length + 1
+    needed = eval_sequences * window
+    lengths = np.diff(ends, prepend=0)
+    fewer = "use more conversations, or lower task.eval_sequences or train.sequence_length"
+    if needed > HELD_OUT_SHARE_MAX * len(text):
+        raise ConfigError(
+            f"the conversations have {len(text)} tokens, and {eval_sequences} evaluation sequences "
+            f"of {window} need at least {int(needed / HELD_OUT_SHARE_MAX)}; {fewer}"
+        )
+    count = math.ceil(len(ends) * max(HELD_OUT_SHARE, needed / len(text)))
+    while count < len(ends):
+        chosen = (2 * np.arange(count) + 1) * len(ends) // (2 * count)
+        if lengths[chosen].sum() >= needed:
+            break
+        count += 1 + count // 50
+    else:
+        raise ConfigError(f"of {len(ends)} conversations none would be left to train on; {fewer}")
+    held_out = [(int(ends[index] - lengths[index]), int(ends[index])) for index in chosen]
+    joined = Spliced(text, held_out)
+    starts = np.arange(eval_sequences, dtype=np.int64) * len(joined) // eval_sequences
+    return Split(joined, tuple(held_out), starts, _without(text, held_out))
+
+
+def _without(text: Ids, blocks: Sequence[tuple[int, int]]) -> Spliced:
+    """Return the ids outside ascending blocks (start, stop), joined."""
+    edges = [0, *(edge for block in blocks for edge in block), len(text)]
+    return Spliced(text, list(zip(edges[::2], edges[1::2], strict=True)))
 
 
 class Shard:

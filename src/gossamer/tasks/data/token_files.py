@@ -1,7 +1,8 @@
 """Caches the tokens of texts on disk, where all processes map them into memory.
 
 A folder `~/.cache/gossamer/tokens/KEY` has `tokens.bin`, and `state.json` with its checksum. The
-key is a digest of the texts, the tokenizer, and how one is applied to the other.
+key is a digest of the texts, the tokenizer, and how one is applied to the other. Of
+conversations it also covers the chat template, and `ends.bin` has the end of each in the tokens.
 """
 
 from __future__ import annotations
@@ -10,10 +11,11 @@ import fcntl
 import hashlib
 import os
 import shutil
+from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,11 +23,14 @@ from rich.console import Console
 from rich.progress import Progress
 
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.tasks.data.chat import ChatTemplate
 from gossamer.tasks.data.corpus import Corpus, Piece
+from gossamer.tasks.data.documents import Conversation
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_atomically
 
 TOKENS = "tokens.bin"
+_ENDS = "ends.bin"
 _FORMAT = "2"  # changes where the same texts and tokenizer would give other tokens
 _BATCH_CHARACTERS = 1 << 20  # tokenized at once, on all cores
 _QUIET_BATCHES = 10  # batches before progress is printed, if stderr is no terminal
@@ -42,13 +47,16 @@ def cache_folder() -> Path:
         ) from None
 
 
-def tokenize(corpus: Corpus, tokenizer: Tokenizer) -> Path:
+def tokenize(corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None = None) -> Path:
     """Return the folder with the tokens of `corpus`, which are computed if missing or damaged.
 
-    If several processes need them at once, one computes them and the others wait. Raises
-    `ConfigError` if the texts cannot be read, and `OSError` if the folder cannot be written.
+    Conversations need `chat`. If several processes need the tokens at once, one computes them and
+    the others wait. Raises `ConfigError` if the texts cannot be read, and `OSError` if the folder
+    cannot be written.
     """
     about = "\n".join([_FORMAT, tokenizer.digest, corpus.identity()])
+    if chat is not None:
+        about += f"\n{chat.digest}"
     folder = cache_folder() / hashlib.sha256(about.encode()).hexdigest()[:32]
     if _is_valid(folder):
         return folder
@@ -58,7 +66,7 @@ def tokenize(corpus: Corpus, tokenizer: Tokenizer) -> Path:
             for left in folder.parent.glob(f".{folder.name}.*.partial"):  # by a killed process
                 shutil.rmtree(left, ignore_errors=True)
             if not _is_valid(folder):  # another process may have made it meanwhile
-                _make(folder, corpus, tokenizer)
+                _make(folder, corpus, tokenizer, chat)
     except OSError as error:
         raise OSError(
             f"cannot keep tokens in {folder.parent}: {error}; set XDG_CACHE_HOME to another folder "
@@ -72,6 +80,11 @@ def open_tokens(folder: Path) -> NDArray[Any]:
     return np.memmap(folder / TOKENS, dtype=read_sealed(folder)["dtype"], mode="r")
 
 
+def open_ends(folder: Path) -> NDArray[np.int64]:
+    """Return the end of each conversation in a folder's tokens."""
+    return np.fromfile(folder / _ENDS, dtype="<i8")
+
+
 def _is_valid(folder: Path) -> bool:
     try:
         read_sealed(folder)
@@ -80,30 +93,40 @@ def _is_valid(folder: Path) -> bool:
     return True
 
 
-def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer) -> None:
+def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None) -> None:
     dtype = "<u2" if tokenizer.size <= 1 << 16 else "<u4"
     with written_atomically(folder) as temporary:
         digest = hashlib.sha256()
+        lengths = array("q")  # of conversations
         with (temporary / TOKENS).open("wb") as file:
-            for ids in _tokens_of(corpus, tokenizer):
+            for ids in _tokens_of(corpus, tokenizer, chat):
+                if chat is not None:
+                    lengths.append(len(ids))
                 written = np.array(ids, dtype=dtype).tobytes()
                 digest.update(written)
                 file.write(written)
             if file.tell() == 0:
                 raise ConfigError("the data has no text in it")
+        if chat is not None:
+            np.cumsum(lengths, dtype="<i8").tofile(temporary / _ENDS)
         seal(temporary, {"dtype": dtype, "sha256": digest.hexdigest()})
 
 
-def _tokens_of(corpus: Corpus, tokenizer: Tokenizer) -> Iterator[list[int]]:
-    """Yield the tokens of all texts, each with its end token, and show the progress."""
+def _tokens_of(
+    corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None
+) -> Iterator[list[int]]:
+    """Yield the tokens of all conversations, or of all texts with end tokens; show the progress."""
     console = Console(stderr=True)
     tenths_shown = 0
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
         bar = progress.add_task("tokenizing the texts", total=1.0)
         for number, pieces in enumerate(_in_batches(corpus.pieces())):
-            encoded = tokenizer.encode_all([piece.text for piece in pieces])
-            for piece, ids in zip(pieces, encoded, strict=True):
-                yield [*ids, tokenizer.end] if piece.ends and piece.text else ids
+            if chat is None:
+                encoded = tokenizer.encode_all([cast(str, piece.text) for piece in pieces])
+                for piece, ids in zip(pieces, encoded, strict=True):
+                    yield [*ids, tokenizer.end] if piece.ends and piece.text else ids
+            else:
+                yield from chat.encode_next([cast(Conversation, p.text) for p in pieces if p.text])
             done = pieces[-1].done
             progress.update(bar, completed=done)
             if (
@@ -120,7 +143,8 @@ def _in_batches(pieces: Iterator[Piece]) -> Iterator[list[Piece]]:
     size = 0
     for piece in pieces:
         batch.append(piece)
-        size += len(piece.text) + 1
+        is_text = isinstance(piece.text, str)
+        size += len(piece.text if is_text else str(piece.text)) + 1
         if size >= _BATCH_CHARACTERS:
             yield batch
             batch = []

@@ -34,6 +34,7 @@ class Decoder(ABC):
 
     tokenizer: Tokenizer
     max_length: int  # positions in its longest input
+    is_pretrained = False  # else its weights are new
 
     @abstractmethod
     def build(self) -> nn.Module:
@@ -159,6 +160,7 @@ class Pretrained(Decoder):
 
     def __init__(self, source: Path, tokenizer: Tokenizer) -> None:
         self.source = source
+        self.is_pretrained = source.is_dir()
         self.tokenizer = tokenizer
         self._library = library("transformers")
         self._config = self._read_config()
@@ -192,17 +194,17 @@ class Pretrained(Decoder):
             )
         return config
 
-    def build(self) -> nn.Module:
-        """Return a model with the folder's weights, or with new ones, always in fp32.
+    def build(self, dtype: torch.dtype = torch.float32) -> nn.Module:
+        """Return a model with the folder's weights, or with new ones, all of one type.
 
         On the meta device no weights are read.
         """
         is_real = torch.get_default_device().type != "meta"
         if self.source.is_dir() and is_real:
-            model = self.read(self.source)
+            model = self.read(self.source, dtype)
         else:
             with _quiet(self._library):
-                model = self._library.AutoModelForCausalLM.from_config(self._config).float()
+                model = _cast(self._library.AutoModelForCausalLM.from_config(self._config), dtype)
         if is_real:
             self._check_is_causal(model)
         return model
@@ -240,7 +242,7 @@ class Pretrained(Decoder):
             shutil.copyfile(given, folder / GENERATION)
         self.tokenizer.copy_to(folder)
 
-    def read(self, folder: Path) -> nn.Module:
+    def read(self, folder: Path, dtype: torch.dtype = torch.float32) -> nn.Module:
         """Return the model of a folder. Raises `ConfigError` if its weights cannot be read."""
         options = {"use_safetensors": True, "local_files_only": True}
         if hasattr(self._library.PreTrainedModel, "set_use_kernels"):
@@ -256,7 +258,16 @@ class Pretrained(Decoder):
                 raise ConfigError(
                     f"no weights in {str(folder)!r}: {error}; for new ones, name its {CONFIG}"
                 ) from None
+        return _cast(model, dtype)
+
+
+def _cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Return the model with weights of this type. Buffers such as rotary tables are not rounded."""
+    if dtype is torch.float32:
         return model.float()
+    for parameter in model.parameters():
+        parameter.data = parameter.data.to(dtype)
+    return model
 
 
 @contextmanager
