@@ -19,7 +19,7 @@ PROGRAMS = {  # by page, what its program prints
     "README.md": r"torch\.Size\(\[4, ",
     "docs/how-to/compare.md": r"eval_loss[\s\S]*Name: train_loss",
     "docs/how-to/images.md": r"^(0\.9|1\.0)",
-    "docs/how-to/write-a-method.md": r"^0\.[6-9]",
+    "docs/how-to/write-a-method.md": r"^0\.[6-9].*\nnone 0\.[5-9].* 0\nint8 0\.[5-9].* 0\n",
     "docs/how-to/write-a-task.md": r"^accuracy 0\.[89].*\nJS distance 0\.[01]",
     "docs/tutorial/4-own-model.md": r"^loss 0\.0",
 }
@@ -43,9 +43,9 @@ def test_a_written_program_runs(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (program,) = blocks(page, "python")
-    code = compile(program, page, "exec", dont_inherit=True)  # without this file's __future__
-    exec(code, {"__name__": "program"})
+    for program in blocks(page, "python"):
+        code = compile(program, page, "exec", dont_inherit=True)  # without this file's __future__
+        exec(code, {"__name__": "program"})
     assert re.search(PROGRAMS[page], capsys.readouterr().out)
 
 

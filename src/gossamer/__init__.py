@@ -14,9 +14,12 @@ from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before
 
 if TYPE_CHECKING:
     from gossamer.cluster.join.run import join
+    from gossamer.comm.buffers import synchronise_buffers, synchronise_buffers_in_pairs
+    from gossamer.comm.collectives import all_reduce_until_complete
     from gossamer.comm.context import Context, MethodState
     from gossamer.comm.ledger import Ledger
-    from gossamer.errors import ConfigError, GossamerError, Interrupted
+    from gossamer.comm.pairs import average_pair, random_partner
+    from gossamer.errors import CommError, ConfigError, GossamerError, Interrupted
     from gossamer.measure.settings import Measure
     from gossamer.methods import (
         ADPSGD,
@@ -49,6 +52,7 @@ if TYPE_CHECKING:
         StreamingDiLoCo,
         build_method,
     )
+    from gossamer.methods.base import Sends
     from gossamer.runs import load, simulate
     from gossamer.sim.compute import Timing
     from gossamer.sim.faults.settings import Faults
@@ -76,6 +80,7 @@ __all__ = [
     "AnytimeSGD",
     "AsyncDiLoCo",
     "CausalLMTask",
+    "CommError",
     "ConfigError",
     "Context",
     "DAdam",
@@ -104,6 +109,7 @@ __all__ = [
     "Mu2SGD",
     "Network",
     "NoLoCo",
+    "Sends",
     "SimulationResult",
     "SlowMo",
     "SlowcalSGD",
@@ -117,10 +123,15 @@ __all__ = [
     "Tracking",
     "Training",
     "__version__",
+    "all_reduce_until_complete",
+    "average_pair",
     "build_method",
     "join",
     "load",
+    "random_partner",
     "simulate",
+    "synchronise_buffers",
+    "synchronise_buffers_in_pairs",
 ]
 
 # Where each public name lives. They are imported when first used: `gossamer --help` and a mistyped
@@ -132,6 +143,7 @@ _HOMES = {
     "AnytimeSGD": "gossamer.methods",
     "AsyncDiLoCo": "gossamer.methods",
     "CausalLMTask": "gossamer.tasks.causal_lm",
+    "CommError": "gossamer.errors",
     "ConfigError": "gossamer.errors",
     "Context": "gossamer.comm.context",
     "DAdam": "gossamer.methods",
@@ -162,6 +174,7 @@ _HOMES = {
     "Network": "gossamer.sim.network.links",
     "NoLoCo": "gossamer.methods",
     "SGP": "gossamer.methods",
+    "Sends": "gossamer.methods.base",
     "SimulationResult": "gossamer.sim.simulate",
     "SlowMo": "gossamer.methods",
     "SlowcalSGD": "gossamer.methods",
@@ -174,10 +187,15 @@ _HOMES = {
     "Timing": "gossamer.sim.compute",
     "Tracking": "gossamer.tracking",
     "Training": "gossamer.training.settings",
+    "all_reduce_until_complete": "gossamer.comm.collectives",
+    "average_pair": "gossamer.comm.pairs",
     "build_method": "gossamer.methods",
     "join": "gossamer.cluster.join.run",
     "load": "gossamer.runs",
+    "random_partner": "gossamer.comm.pairs",
     "simulate": "gossamer.runs",
+    "synchronise_buffers": "gossamer.comm.buffers",
+    "synchronise_buffers_in_pairs": "gossamer.comm.buffers",
 }
 
 

@@ -239,7 +239,17 @@ class Context(Outlet, Protocol):
         """Return the time in seconds. Methods use no other clock."""
 
     def rng(self, name: str) -> torch.Generator:
-        """Return a random generator that is seeded by the run's seed, worker, round and name."""
+        """Return a new generator of this worker's own random numbers, such as noise.
+
+        It is seeded by the run's seed, the worker, the round and `name`. So it differs between
+        workers, and is not for partners or anything else that they must agree on: see `shared_rng`.
+        """
+
+    def shared_rng(self, name: str) -> torch.Generator:
+        """Return a new generator that gives all workers the same numbers in this round.
+
+        It is seeded by the run's seed, the round and `name`: for partners, groups or masks.
+        """
 
     def rounds(self, state: MethodState) -> AsyncIterator[Round]:
         """Yield the remaining rounds. Between rounds a run is saved and measured, and workers join.

@@ -8,8 +8,19 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
+from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import as_one_call
+
+
+def random_partner(ctx: Context, round_: Round, name: str = "mix") -> int | None:
+    """Return this worker's random partner in a round, which gets this worker in turn.
+
+    The pairs are drawn from the round's members, anew in each round and for each `name`. With an
+    odd number of members one gets None.
+    """
+    pairs = random_matching(ctx.seed, round_.index, round_.members.workers, name)
+    return partner_of(ctx.worker, pairs)
 
 
 async def average_pair(
@@ -29,7 +40,11 @@ async def average_pair(
 
     With a codec each moves by half of the decoded difference: `x + (Q(y) - Q(x)) / 2`. Then
     the sum is conserved (to rounding), and the two differ by what the codec could not hold.
-    `parts`, `coding`: see `PeerView`.
+
+    Args:
+        kind: what the bytes are for, in the ledger; the same at both ends.
+        partner: a worker that names this one as its partner too; see `random_partner`.
+        parts, coding: see `PeerView`.
     """
     if partner is None:
         return True

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, ClassVar, TypeVar
 
-from pydantic import Field, model_validator
+from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
 
 from gossamer.codec import PLAIN, check_codec, is_sparse
@@ -31,10 +31,18 @@ S = TypeVar("S", bound=MethodState)
 SHARED: dict[str, Any] = {"shared": True}
 """Marks a hyperparameter that comparisons carry over from one method to the next."""
 
+_HOW_TO_DECLARE = (
+    "give the class the line `sends = gm.Sends(points=True)` if it sends parameters, or `sends = "
+    "gm.Sends()` if it sends changes or gradients, without an annotation"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Sends:
     """The payloads of a method that a codec encodes.
+
+    A method that has the line `sends = Sends(...)` accepts the setting `codec`, and its averages
+    and mixes apply it. `Sends()` is for changes or gradients that are mixed by gossip.
 
     Args:
         points: parameters themselves are sent, of which no value may be left out.
@@ -55,8 +63,10 @@ class Method(Settings):
 
     A subclass gives the loop `run`, which each worker executes once from the first round (or the
     round it resumes or joins at) to the last, and how its state starts, if it has one. Its `name`
-    is the class's own unless it sets one.
+    is the class's own unless it sets one. To accept a `codec` it sets `sends`.
     """
+
+    model_config = ConfigDict(ignored_types=(Sends,))  # `sends = Sends()` needs no annotation
 
     name: ClassVar[str]
     since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max",)
@@ -102,12 +112,19 @@ class Method(Settings):
     @model_validator(mode="after")
     def _codec_fits(self) -> Method:
         check_codec(self.codec)
+        if not isinstance(self.sends, Sends | None):
+            raise ValueError(f"sends: {_HOW_TO_DECLARE}; got a {type(self.sends).__name__}")
         if self.sends is not None:
             check_codec(self.sends.codec_down)
         if self.codec == PLAIN:
             if self.error_feedback:
                 raise ValueError("error_feedback: needs a codec, as nothing is lost without one")
             return self
+        if self.sends is None and not self.is_built_in:
+            raise ValueError(
+                f"codec: {self.name} does not declare what it sends, so {self.codec!r} cannot be "
+                f'applied; set "none", or {_HOW_TO_DECLARE}'
+            )
         if self.sends is None:
             raise ValueError(
                 f"codec: {self.name} sends nothing that could be encoded, and {self.codec!r} would "
@@ -130,6 +147,11 @@ class Method(Settings):
     def sends(self) -> Sends | None:
         """Return which payloads a codec encodes; None: none."""
         return None
+
+    @property
+    def is_built_in(self) -> bool:
+        """Return whether the class is one of Gossamer's, and not a user's own."""
+        return type(self).__module__.startswith("gossamer.")
 
     @property
     def bounds_norms(self) -> bool:

@@ -21,11 +21,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
+from numbers import Integral
 from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import Tensor
 
+from gossamer.codec import PLAIN
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
@@ -37,6 +39,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
     CollectiveFailed,
     CommError,
+    ConfigError,
     PayloadCorrupt,
     PayloadInvalid,
     PayloadNotFinite,
@@ -48,6 +51,7 @@ from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
+from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
@@ -117,6 +121,7 @@ class WorkerContext(Outlet, Mail):
         recorder: records the answers that the method gets, or replays them; None: neither.
         patience: extends waits for slow peers; None in a replay, whose tape says how each wait
             ended.
+        advice: warns of mistakes in a user's method; None for syncers and in a replay.
         continues, estimates_tokens, answers_between_steps: see
             `gossamer.comm.syncers.letters.LetterContext`.
         takes_means_early: see `gossamer.comm.context.Context`.
@@ -126,6 +131,7 @@ class WorkerContext(Outlet, Mail):
 
     recorder: Recorder | None = None
     patience: Patience | None = None
+    advice: MethodAdvice | None = None
     failure: str | None = None
     estimates_tokens: bool = True
     answers_between_steps: bool = False
@@ -160,6 +166,7 @@ class WorkerContext(Outlet, Mail):
         self.num_workers = spec.num_workers
         self.num_rounds = spec.num_rounds
         self.syncers = tuple(range(spec.num_workers, spec.num_planned))
+        self._peer_ids = range(spec.num_peers)
         self.seed = spec.settings.seed
         self.deadline = spec.deadline_s
         self.replica = replica
@@ -178,7 +185,7 @@ class WorkerContext(Outlet, Mail):
         self._warn = warn
         self._warned_of = set[str]()
         self.exchanges = Exchanges()
-        self._recv_errors: dict[tuple[str, int], str] = {}  # of this round, by kind and peer
+        self._recv_errors: dict[tuple[str, int], CommError] = {}  # of this round, by kind and peer
         self.progress = progress
         self._ledger = ledger
         self._recorded = recorded
@@ -207,6 +214,7 @@ class WorkerContext(Outlet, Mail):
         """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
         self.encoding = Encoding()
         self.recorder = None
+        self.advice = None
         self.norm_ratio_max = None
         self._settings = self._settings.model_copy(update={"batch_sizes": None})
 
@@ -252,6 +260,9 @@ class WorkerContext(Outlet, Mail):
     def rng(self, name: str) -> torch.Generator:
         return torch_stream(self.seed, "method", name, self.worker, self.round_index)
 
+    def shared_rng(self, name: str) -> torch.Generator:
+        return torch_stream(self.seed, "method", "shared", name, self.round_index)
+
     def rounds(self, state: MethodState) -> AsyncIterator[Round]:
         return _Rounds(self, state)
 
@@ -279,6 +290,9 @@ class WorkerContext(Outlet, Mail):
     # ------------------------------------------------------------------------------------- messages
 
     def dispatch(self, message: Outgoing) -> Transfer:
+        self._check_peer(message.dst, message.tag)
+        if self.advice is not None and self.encoding.codec != PLAIN:
+            self.advice.check_encoded(message)
         round_index = message.tag.round_index
         self._charge(round_index, message)
         if self.recorder is not None:
@@ -292,6 +306,19 @@ class WorkerContext(Outlet, Mail):
             else _RecordedTransfer(transfer, self.recorder, message)
         )
 
+    def _check_peer(self, peer: object, tag: Tag) -> None:
+        """Raise `ConfigError` unless a method has named another process of the run."""
+        if not isinstance(peer, int | Integral) or peer not in self._peer_ids:
+            raise ConfigError(
+                f"worker {self.worker} has chosen {peer!r} for an exchange ({tag.kind}); an int "
+                f"of `round_.members.workers` is needed"
+            )
+        if peer == self.worker:
+            raise ConfigError(
+                f"worker {self.worker} has chosen itself for an exchange ({tag.kind}); two workers "
+                f"have to choose each other. {AGREED_PARTNERS}"
+            )
+
     def _charge(self, round_index: int, message: Outgoing) -> None:
         weight = self._endpoint.weight(message)
         self.progress.sent_to.add(message.dst)
@@ -300,6 +327,7 @@ class WorkerContext(Outlet, Mail):
     async def recv(
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
     ) -> Tensor:
+        self._check_peer(src, tag)
         progress, wait_s = self.progress, self.deadline if timeout is None else timeout
         if tag.attempt > 0:
             self._note_repeats()
@@ -315,6 +343,8 @@ class WorkerContext(Outlet, Mail):
             except CommError as error:
                 progress.failed_transfers += 1
                 self._note_cause(src, tag, error)
+                if asks:  # a method may catch the error, and note no exchange
+                    self._advise(tag.kind, src, error)
                 if isinstance(error, TimedOut) and progress.repeats:
                     progress.note_in_vain(src, tag, wait_s)
                 elif isinstance(error, TimedOut):  # the method continues without that message
@@ -334,7 +364,8 @@ class WorkerContext(Outlet, Mail):
             raise PayloadInvalid(str(error)) from None
 
     def _note_cause(self, src: int, tag: Tag, error: CommError) -> None:
-        self._recv_errors.setdefault((tag.kind, src), str(error))
+        # A copy has no traceback, which would keep the payloads of its frames in memory.
+        self._recv_errors.setdefault((tag.kind, src), copy.copy(error))
 
     def waiting_for(self, peers: Sequence[int]) -> AbstractContextManager[None]:
         if self.patience is None or not peers:
@@ -387,14 +418,25 @@ class WorkerContext(Outlet, Mail):
             return
         # A send is cancelled when nothing arrives, so the error of `recv` is the first cause.
         error = self._recv_errors.pop((kind, peer), cause)
-        why = f"messages between worker {peer} and a third were lost" if error is None else error
-        self.exchanges.note(kind, peer, self.round_index, str(why))
+        error = error or CommError(f"messages between worker {peer} and a third were lost")
+        self.exchanges.note(kind, peer, self.round_index, str(error))
         self.record(FAILED_EXCHANGES, 1.0)
-        self.warn_once(
-            FAILED_EXCHANGES,
+        if not self._advise(kind, peer, error):
+            self.warn_once(
+                FAILED_EXCHANGES,
+                f"{self._failure(kind, peer, error)}. Training continues without it; further ones "
+                f"are only counted, in the status and the summary",
+            )
+
+    def _advise(self, kind: str, peer: int, error: CommError) -> bool:
+        """Warn if the user's method seems to be why an exchange has failed; return whether so."""
+        failure = self._failure(kind, peer, error)
+        return self.advice is not None and self.advice.explains_failure(failure, peer, error)
+
+    def _failure(self, kind: str, peer: int, error: CommError) -> str:
+        return (
             f"an exchange ({kind}) of worker {self.worker} with worker {peer} has failed in round "
-            f"{self.round_index}: {why}. Training continues without it; further ones are only "
-            f"counted, in the status and the summary",
+            f"{self.round_index}: {error}"
         )
 
     def note_retry(self, kind: str, error: CollectiveFailed) -> None:

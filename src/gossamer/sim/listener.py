@@ -21,7 +21,8 @@ class Listener(Protocol):
 
         Kinds include "start", "round", "measure", "lost", "joined", "resumed", "checkpoint" and
         "end". A worker has "resumed" from its own checkpoint where all had been lost. "memory"
-        reports how much memory a large run will take.
+        reports how much memory a large run will take. A "warning" has a "message", which is not
+        printed if the run has a listener.
         """
         return
 

@@ -20,6 +20,7 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
@@ -175,6 +176,14 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
+        self.advice = MethodAdvice(self.method, self.warn, self._has_no_faults, knows_faults=True)
+
+    def _has_no_faults(self, peer_id: int) -> bool:
+        """Return whether nothing is set to fail, and neither this peer nor another has ended."""
+        network = self.settings.network
+        by_chance = network.failure_probability or network.corruption_probability
+        has_losses = self.lost or not self.messages.is_alive(peer_id)
+        return self.settings.faults.is_empty and not by_chance and not has_losses
 
     def _new_network(self, num_peers: int) -> SimNetwork:
         colocated = self.method.places_beside(self.num_workers)
@@ -293,6 +302,10 @@ class RunState:
         if kind in ("round", "measure", "joined", "resumed", "lost"):
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
+
+    def warn(self, message: str) -> None:
+        """Warn the user of a problem that does not stop the run."""
+        self.emit("warning", {"message": message})
 
     def report_loss(self, loss: dict[str, Any]) -> None:
         """Report a worker that is gone, as lost unless it was drained or rejoins."""

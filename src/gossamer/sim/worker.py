@@ -111,7 +111,7 @@ class SimWorker(Worker):
         progress.count_letter_wait()
         progress.count_bytes(self._run.network.bytes_moved(self.peer_id))
         for warning in self._newly_cut_off(unreached):
-            self._run.emit("warning", {"message": warning})
+            self._run.warn(warning)
         return Report(
             **self.identity(),
             **self.position(),
@@ -205,6 +205,7 @@ class SimWorker(Worker):
             report=lambda: self._coordinator.report(self),
         )
         ctx.patience = patience_of(self._run, self.peer_id, self._is_working, ctx.warn_once)
+        ctx.advice = self._run.advice
         return ctx
 
     def _is_working(self) -> bool:

@@ -40,6 +40,7 @@ from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, Standing, Status
 from gossamer.membership.records import Offer
+from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.patience import Patience
@@ -404,7 +405,12 @@ class WorkerProcess(Process, Worker):
             is_working=self._is_working,
             warn=ctx.warn_once,
         )
+        ctx.advice = MethodAdvice(self._method, self._warn, self._seems_sound, knows_faults=False)
         return ctx
+
+    def _seems_sound(self, peer: int) -> bool:
+        """Return whether a peer is still a member, and nothing has failed to reach it."""
+        return not self._log.is_gone(peer) and peer not in self._transport.unreached
 
     def _is_working(self) -> bool:
         """Return whether this worker is busy or in its first step; the coordinator limits both."""

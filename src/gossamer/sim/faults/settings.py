@@ -291,6 +291,12 @@ class Faults(Settings):
         return self
 
     @property
+    def is_empty(self) -> bool:
+        """Return whether no fault is scheduled, and none can come by chance."""
+        rates = (self.outage_rate, self.hang_rate, self.slow_rate, self.crash_rate)
+        return not self.scheduled() and not any(rates) and self.chaos is None
+
+    @property
     def has_crashes(self) -> bool:
         """Return whether a process may end before its time."""
         return bool(self.crashes) or self.crash_rate > 0
