@@ -21,11 +21,13 @@ def main(address: str, folder: str) -> None:
     model = small_llama.make_model(tokenizer)
 
     accelerator = Accelerator(gradient_accumulation_steps=2)
-    run = gm.join(address, method=gm.DiLoCo(inner_steps=20), model=model, folder=folder)
+    site = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
+    run = gm.join(address, method=gm.DiLoCo(inner_steps=20), model=model, site=site, folder=folder)
     loader = DataLoader(data[run.worker :: run.num_workers], batch_size=4, shuffle=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
-    model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)
+    # Not the scheduler: Accelerate would step it once for each process.
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     run.use(model, optimizer=optimizer, scheduler=scheduler)
     with run:
         # One that returns shuffles its data anew.
@@ -36,10 +38,11 @@ def main(address: str, folder: str) -> None:
                     loss = model(**batch).loss
                     accelerator.backward(loss)
                     optimizer.step()
-                    scheduler.step()
                     optimizer.zero_grad()
-                if accelerator.sync_gradients and not run.step(loss, num_samples=8):
-                    break
+                if accelerator.sync_gradients:
+                    scheduler.step()
+                    if not run.step(loss, num_samples=8):
+                        break
     model = accelerator.unwrap_model(model)
     print(f"held-out loss {small_llama.held_out_loss(model, held_out):.4f}")
 

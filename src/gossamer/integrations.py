@@ -18,11 +18,13 @@ Accelerate and Lightning Fabric need no callback: pass the results of `accelerat
 
 from __future__ import annotations
 
+import inspect
 import sys
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import fields, is_dataclass
+from functools import wraps
 from importlib import import_module
 from typing import Any, Self
 
@@ -49,6 +51,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     made. Training lasts as long as the run: `max_steps` is `run.num_steps` unless it was given, and
     the Trainer stops with the run. The other workers wait during evaluations and while the Trainer
     saves checkpoints. A worker that joins later or returns shuffles its data in another order.
+    If `train()` fails or is interrupted, the worker leaves the run at once.
 
     Args:
         run: result of `gm.join`, not entered yet.
@@ -62,12 +65,30 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._pause_at_most = pause_at_most
         self._pause = ExitStack()  # the announced work, until the next step
         self._losses = _Losses()
+        self._has_started = False
         self._lasts_as_the_run = False
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Let the Trainer's schedule span the run."""
+        """Let the Trainer's schedule span the run, and a failure of its `train` end this worker."""
         if args.max_steps <= 0:
             args.max_steps = self._run.num_steps
+        if (trainer := _calling_trainer()) is not None:
+            self._leave_if_train_fails(trainer)
+
+    def _leave_if_train_fails(self, trainer: Any) -> None:
+        """Wrap the Trainer's `train`, which calls no callback when it raises."""
+        train = trainer.train
+
+        @wraps(train)
+        def train_or_leave(*given: Any, **named: Any) -> Any:
+            try:
+                return train(*given, **named)
+            except BaseException as error:  # an interrupt too: a notebook's process lives on
+                if self._has_started:
+                    self._leave(error)
+                raise
+
+        trainer.train = train_or_leave
 
     def on_train_begin(
         self,
@@ -83,9 +104,15 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Join, after the Trainer has moved and wrapped the model.
 
-        Raises `ConfigError` where it trains with more processes than the run's site has, and where
-        this callback was added too late to set the number of steps.
+        Raises `ConfigError` where it trains with more processes than the run's site has, where
+        this callback was added too late to set the number of steps, and where a checkpoint has
+        left the schedule too few steps for a new run.
         """
+        if self._has_started and args.auto_find_batch_size:
+            raise ConfigError(
+                "auto_find_batch_size: the Trainer has run out of memory, and would begin again "
+                "within the run; leave it out, and give a smaller `per_device_train_batch_size`"
+            )
         if args.max_steps <= 0:
             raise ConfigError(
                 "the Trainer has planned its steps without this run: give the GossamerCallback to "
@@ -98,10 +125,13 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
             )
         self._run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
-        self._run.start()  # a Trainer that fails calls no callback: the run is left at exit then
+        self._run.start()
+        self._has_started = True
+        if state.global_step and not args.lr_scheduler_type.startswith("constant"):
+            _check_resumed(self._run, "resume_from_checkpoint", state.global_step, args.max_steps)
         self._lasts_as_the_run = args.max_steps == self._run.num_steps
         self._follow_run(state, control)
-        if self._run.steps_completed:
+        if self._run.steps_completed not in (0, state.global_step):  # else its data are in place
             _shuffle_anew(train_dataloader, self._run.steps_completed)
         self._losses.listen(model, _factor(args))
         if args.eval_on_start:
@@ -147,7 +177,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         elif not control.should_training_stop:
             raise RunFailed(
                 f"{ended}: the run has gone back to a checkpoint, and the Trainer had planned too "
-                f"few epochs for that. Start this program again to do the remaining steps"
+                f"few epochs for that. Start this program again, without "
+                f"`resume_from_checkpoint`, to do the remaining steps"
             )
         warnings.warn(f"{ended}. The run continues without this worker", stacklevel=2)
 
@@ -171,10 +202,13 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not self._run.over:
             self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
 
-    def _leave(self) -> None:
+    def _leave(self, error: BaseException | None = None) -> None:
         self._pause.close()
         self._losses.end()
-        self._run._leave()
+        if error is None:
+            self._run._leave()
+        else:
+            self._run.finish(error)
 
 
 class LightningCallback:
@@ -215,7 +249,8 @@ class LightningCallback:
     def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Join, after the Trainer has moved the module and loaded its own checkpoint.
 
-        Raises `ConfigError` where it trains with more processes than the run's site has.
+        Raises `ConfigError` where it trains with more processes than the run's site has, and where
+        a checkpoint has left the schedule too few steps for a new run.
         """
         run = self._run
         if trainer.world_size > run._site.size:
@@ -228,6 +263,8 @@ class LightningCallback:
         run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
         run.start()
         self._has_started = True
+        if trainer.global_step and schedulers and trainer.max_steps > 0:
+            _check_resumed(run, "ckpt_path", trainer.global_step, trainer.max_steps)
         self._lasts_as_the_run = trainer.max_steps == run.num_steps
         self._global_step = trainer.global_step
         if run.over:
@@ -318,6 +355,33 @@ class LightningCallback:
         if self._has_started and not self._run.over:
             self._pause.close()
             self._pause.enter_context(self._run.busy(work, at_most=self._pause_at_most))
+
+
+def _calling_trainer() -> Any:
+    """Return the Hugging Face Trainer that has called a callback, which is not given it."""
+    kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        if frame.f_code.co_name == "__init__" and isinstance(frame.f_locals.get("self"), kind):
+            return frame.f_locals["self"]
+    return None
+
+
+def _check_resumed(run: Run, option: str, step: int, max_steps: int) -> None:
+    """Leave with a `ConfigError` if a Trainer's resumed schedule ends before a new run does.
+
+    A run that has done steps gives its own schedule to the Trainer.
+    """
+    if run.steps_completed or step + run.num_steps <= max_steps:
+        return
+    error = ConfigError(
+        f"{option}: the Trainer continues at step {step} of {max_steps}, and the run begins with "
+        f"all of its {run.num_steps} steps, so the learning-rate schedule would end before it. To "
+        f"continue the schedule, give `max_steps={step + run.num_steps}` or the run fewer rounds; "
+        f"to begin a new one, load the weights alone. A run continues by itself from `folder=`"
+    )
+    run.finish(error)
+    raise error
 
 
 def _tokens(batch: object) -> Tensor | int | None:

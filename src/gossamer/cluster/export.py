@@ -24,6 +24,7 @@ from gossamer.sharding import ShardedTensor, gathered
 from gossamer.training.engine import Engine
 from gossamer.training.layout import plain_name
 from gossamer.training.task import Exports
+from gossamer.training.trial_export import failure_of, small_state
 from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
 from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
@@ -161,12 +162,35 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
         raise OSError(f"cannot write {out}: {error}") from None
 
 
+def saving_failure(model: nn.Module) -> str | None:
+    """Try a model's `save_pretrained` as `save_model` calls it, and return its error as text.
+
+    A large model of Transformers is saved without its weights, and one of PEFT with a single number
+    for each. Other large ones are not tried.
+    """
+    if not isinstance(model, SavesPretrained):
+        return None
+    state = small_state(model)
+    if not _takes_state(model):
+        return None if state is None else failure_of(lambda to: model.save_pretrained(str(to)))
+    if state is None and hasattr(model, "peft_config"):
+        named = model.state_dict().items()
+        shapes = {name: [1] * own.dim() for name, own in named if isinstance(own, Tensor)}
+        state = {name: torch.zeros(shape, device="cpu") for name, shape in shapes.items()}
+    elif state is None and not _is_transformers(model):
+        return None
+    plain = {plain_name(name): value for name, value in (state or {}).items()}
+    return failure_of(lambda folder: _write_model(folder, model, plain, None))
+
+
 def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task: object) -> None:
     if isinstance(task, Exports):
         task.export(state, folder)
         return
     first = {name for name, _ in model.named_parameters()}
     tied = {name for name, _ in model.named_parameters(remove_duplicate=False)} - first
+    if hasattr(model, "peft_config"):  # it looks up each module's copy by its own name
+        tied = set()
     once = {name: storable(value) for name, value in state.items() if name not in tied}
     if not isinstance(model, SavesPretrained):
         write_tensors(folder / "model.safetensors", once)
@@ -179,11 +203,10 @@ def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task:
 
 def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
     is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
-    is_transformers = any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
     groups = [list(state)]
     if is_sharded and hasattr(model, "peft_config"):
         groups = [_for_adapters(model, state)]
-    elif is_sharded and is_transformers:
+    elif is_sharded and _is_transformers(model):
         groups = list(_by_file(state))
     if len(groups) == 1:
         model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in groups[0]})
@@ -200,6 +223,10 @@ def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tens
     metadata = {"total_size": sum(tensor.nbytes for tensor in state.values())}
     index = json.dumps({"metadata": metadata, "weight_map": weight_map}, indent=2)
     (folder / "model.safetensors.index.json").write_text(index)
+
+
+def _is_transformers(model: object) -> bool:
+    return any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
 
 
 def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -171,6 +172,38 @@ def test_a_failing_trainer_leaves_the_run(tmp_path: Path) -> None:
         with pytest.raises(RuntimeError, match="shapes"):
             trainer(run).fit(model, DataLoader(DATA[:, :3], 2))
         assert run.over
+
+
+def test_an_interrupted_trainer_leaves_the_run(tmp_path: Path) -> None:
+    class Interrupted(Module):
+        def training_step(self, batch: Tensor) -> Tensor:
+            raise KeyboardInterrupt
+
+    model, handler = Interrupted(), signal.getsignal(signal.SIGINT)
+    with joined(tmp_path, model) as run:
+        try:
+            with pytest.raises(SystemExit):
+                trainer(run).fit(model, DataLoader(DATA, 2))
+        finally:
+            signal.signal(signal.SIGINT, handler)  # which Lightning leaves ignored
+        assert run.over
+
+
+@pytest.mark.filterwarnings("ignore:.*resuming from a checkpoint")
+def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path) -> None:
+    earlier = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_steps=2)
+    earlier.fit(Module(), DataLoader(DATA, 5))
+    earlier.save_checkpoint(file := tmp_path / "earlier.ckpt")
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+        model = Module()
+        run = gm.join(address, method=METHOD, model=model)
+        with pytest.raises(gm.ConfigError, match=r"ckpt_path: .* give `max_steps=6`"):
+            trainer(run).fit(model, DataLoader(DATA, 5), ckpt_path=file)
+        run = gm.join(address, method=METHOD, model=model)
+        trainer(run, max_steps=6).fit(model, DataLoader(DATA, 5), ckpt_path=file)
+    assert len(model.batches) == 4
+    alone, _ = train_alone([[batch] for batch in (*DATA.split(5), *model.batches)])
+    torch.testing.assert_close(model.state_dict(), alone.state_dict())
 
 
 def test_a_trainer_without_batches_says_that_it_has_not_joined() -> None:

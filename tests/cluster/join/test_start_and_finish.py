@@ -61,6 +61,33 @@ def test_finishing_early_warns_the_caller(tmp_path: Path) -> None:
     assert caught[0].filename == __file__
 
 
+def test_a_cell_that_has_not_finished_its_run_can_run_again(tmp_path: Path) -> None:
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+        first = gm.join(address, method=METHOD, model=nn.Linear(1, 1)).start()
+        first.step()
+        second = gm.join(address, method=METHOD, model=nn.Linear(1, 1))
+        has_left = first.over
+        first.finish(KeyboardInterrupt())
+        assert has_left
+        with second:
+            assert [second.step() for _ in range(4)] == [True, True, True, False]
+
+
+def test_an_uncaught_error_frees_the_reserved_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with coordinator(tmp_path, METHOD, workers=2, rounds=2, linger_s=0.0) as address:
+        runs = []
+        for has_failed in (False, False, True):
+            if has_failed:  # as a notebook and Python's prompt note it
+                monkeypatch.setattr(sys, "last_value", KeyError("data"), raising=False)
+            runs.append(gm.join(address, method=METHOD, model=nn.Linear(1, 1)))
+            assert not has_failed or runs[0]._holder is None
+            assert runs[-1].worker == (len(runs) == 2)
+        assert runs[-1]._holder is not None
+        runs[-1]._holder.close()
+
+
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(

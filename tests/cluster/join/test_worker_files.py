@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -146,7 +147,8 @@ def test_a_model_that_cannot_save_itself_is_saved_all_the_same(
         model.fails = fails
         return model
 
-    model = one_run(tmp_path, 1, str(tmp_path / "out"), make=make)
+    with pytest.warns(UserWarning, match="a trial of") if fails else nullcontext():
+        model = one_run(tmp_path, 1, str(tmp_path / "out"), make=make)
     file = tmp_path / "out/worker-000/model" / f"{'model' if fails else 'own'}.safetensors"
     assert torch.equal(load_file(file)["0.weight"], model[0].weight)
     assert list(model.state_dict()) == ["0._orig_mod.weight", "0._orig_mod.bias"]

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from gossamer.cluster.export import save_model
+from gossamer.cluster.export import save_model, saving_failure
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
@@ -19,19 +19,22 @@ from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
-
-SAVING_ERRORS = (
-    AssertionError,
-    AttributeError,
-    ImportError,
-    LookupError,
-    RuntimeError,
-    TypeError,
-    ValueError,
-)
-"""Errors of a model that cannot save itself, unlike those of a full disk."""
+from gossamer.training.trial_export import SAVING_ERRORS
 
 _log = logging.getLogger(__name__)
+
+
+def saving_warning(model: nn.Module) -> str | None:
+    """Try to save a user's model, and return a warning if it could not save itself in the end."""
+    with plain_parts(model):
+        failure = saving_failure(model)
+    if failure is None:
+        return None
+    return (
+        f"a trial of {type(model).__name__}.save_pretrained has failed, so the run's folder will "
+        f"have the weights alone, which `from_pretrained` cannot load; correct this, and start "
+        f"again. {failure}"
+    )
 
 
 @dataclass(frozen=True)

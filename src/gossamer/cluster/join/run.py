@@ -22,6 +22,7 @@ import socket
 import sys
 import threading
 import warnings
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -40,9 +41,10 @@ from gossamer.cluster.join.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.job import UserJob
+from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.schedules import check_pace
 from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
@@ -67,6 +69,7 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 _log = logging.getLogger(__name__)
+_of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
 
 
 @dataclass(frozen=True)
@@ -212,6 +215,7 @@ def join(
         events=ListenerThread(events),
     )
     state_on = checked_state_on(state_on, method)
+    _leave_abandoned(options.address)
     together = site_of(site)
     engine = (
         partial(ClosureEngine.for_method, method)
@@ -223,6 +227,22 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _own_runs() -> list[Run]:
+    """Return the runs that this thread has joined and not left."""
+    found = (reference() for reference in getattr(_of_thread, "runs", ()))
+    return [run for run in found if run is not None and not run._has_left]
+
+
+def _leave_abandoned(address: str) -> None:
+    """End this thread's earlier attempts at a run, as of a notebook's cell that has failed.
+
+    They would keep their indices, and the others would wait for them.
+    """
+    for run in _own_runs():
+        if run._options.address == address:
+            run._leave_if_abandoned()
 
 
 def _warn_of_crashing_forks() -> None:
@@ -328,6 +348,9 @@ class Run:
         self._holder: socket.socket | None = None  # reserves the index while it is open
         self._is_inside = self._has_left = self._has_reported_end = False
         self._at_exit = contextlib.ExitStack()  # ends a started run that was not finished
+        self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
+        self._uncaught_before = id(_uncaught())  # the error itself would keep its frames alive
+        _of_thread.runs = [weakref.ref(run) for run in (*_own_runs(), self)]
 
     def use(
         self, model: nn.Module, *, optimizer: Optimizers = None, scheduler: Schedulers = None
@@ -337,11 +360,15 @@ class Run:
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
         self._check_new()
+        check_pace(scheduler, self._site.size, lambda: self.num_steps)
         self._own = self._make_engine(model, optimizer, scheduler)
 
     def _check_new(self) -> None:
         if self._is_inside or self._has_left:
-            raise ConfigError("this run has been entered; call `gm.join` again for another")
+            raise ConfigError(
+                "this run has been entered; call `gm.join` again, and use what it returns (with a "
+                "Trainer: in a new callback)"
+            )
 
     def __enter__(self) -> Run:
         self._check_new()
@@ -356,6 +383,10 @@ class Run:
             if self._site.speaks:
                 if note := self._own.values.device_note:
                     _log.warning("%s", note)
+                has_folder = self._options.folder is not None
+                if has_folder and (warning := saving_warning(self._own.values.model)):
+                    self._options.events("warning", {"message": warning})
+                    self._options.events.pass_warnings_on()  # before the wait for the others
                 self._result = self._thread.submit(self._run_network_thread)
                 self._result.add_done_callback(lambda done: self._own.end(EndOfPart.of(done)))
             if not self._own.wait():
@@ -384,9 +415,11 @@ class Run:
         """Enter the run without a `with`, and return it. Call `finish` after the training loop.
 
         If the program ends before `finish`, the run is left then: with the uncaught exception,
-        which the coordinator is told, or with a warning if the run is not over.
+        which the coordinator is told, or with a warning if the run is not over. It is also left
+        when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
         self.__enter__()
+        self._started_in = threading.current_thread()
         self._at_exit.callback(self._finish_at_exit, os.getpid(), _uncaught())
         # Functions of `atexit` run too late: Python first waits for the network thread.
         threading._register_atexit(self._at_exit.close)  # type: ignore[attr-defined]
@@ -410,6 +443,16 @@ class Run:
         if os.getpid() == pid:  # a data loader's forked processes inherit this call
             error = _uncaught()
             self.finish(None if error is earlier else error)
+
+    def _leave_if_abandoned(self) -> None:
+        """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
+        if self._started_in is threading.current_thread():
+            if not self.over:
+                _log.warning("this program joins again, so its earlier attempt leaves the run")
+            self._leave()
+        elif not self._is_inside and self._holder and id(_uncaught()) != self._uncaught_before:
+            self._holder.close()
+            self._reserved = self._holder = None
 
     def _finish(self, error: BaseException | None) -> None:
         is_early = error is None and self._site.speaks and not self.over
@@ -444,6 +487,8 @@ class Run:
         """
         _check_closure(self._options.method, is_given=callable(loss))
         num_samples = _known_samples(self._options.method, num_samples)
+        if self._started_in is not None:
+            self._started_in = threading.current_thread()
         if self._has_reported_end:
             warnings.warn(
                 "the run is over, and this loop continues for nothing: end it when `run.step` "
