@@ -9,9 +9,7 @@ Try it in the simulator, beside others, and between real processes:
 
 from pydantic import Field
 
-from gossamer import Context, Method, MethodState
-from gossamer.comm.buffers import synchronise_buffers
-from gossamer.comm.collectives import all_reduce_until_complete
+from gossamer import Context, Method, MethodState, all_reduce_until_complete, synchronise_buffers
 
 
 class Towards(Method):

@@ -163,6 +163,15 @@ def test_workers_that_disagree_on_partners_get_one_warning(method: gm.Method) ->
     assert "`ctx.rng` differs between workers" in warning
 
 
+def test_the_cause_is_printed_however_many_warnings_came_before(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.report.progress.WARNINGS_SHOWN", 0)
+    gm.simulate(method=SingleMessages(hop=1), task=TinyMLP(), workers=4, rounds=2)
+    printed = capsys.readouterr().err
+    assert printed.count("warning: ") == printed.count("SingleMessages disagree") == 1
+
+
 @pytest.mark.parametrize(
     ("settings", "given"),
     [

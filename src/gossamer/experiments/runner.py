@@ -192,6 +192,9 @@ class Runner:
                         printed.add(note)
                         print_note(note)
                     _write_files(comparison.folder_of(entry), files)
+                    for event in comparison.folder_of(entry).events("warning"):
+                        if event.get("is_advice"):  # the nodes print nothing
+                            print_note(f"warning: {event['message']}")
                     num_done += 1
                     print_note(_result_line(comparison, entry, num_done, len(left)))
         self._raise_if_stopped(comparison)

@@ -149,7 +149,7 @@ class RunProgress:
             self.latest.update({name: fields[name] for name in SHOWN if name in fields})
         elif kind == "memory":  # before a run of more than a little
             self._display.say(str(fields["message"]))
-        elif kind == "warning" and self._warnings < WARNINGS_SHOWN:
+        elif kind == "warning" and (self._warnings < WARNINGS_SHOWN or fields.get("is_advice")):
             self._warnings += 1
             self._display.say(f"warning: {fields['message']}")
         if kind == "measure":

@@ -176,7 +176,9 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
-        self.advice = MethodAdvice(self.method, self.warn, self._has_no_faults, knows_faults=True)
+        self.advice = MethodAdvice(
+            self.method, self._advise, self._has_no_faults, knows_faults=True
+        )
 
     def _has_no_faults(self, peer_id: int) -> bool:
         """Return whether nothing is set to fail, and neither this peer nor another has ended."""
@@ -303,9 +305,9 @@ class RunState:
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
 
-    def warn(self, message: str) -> None:
-        """Warn the user of a problem that does not stop the run."""
-        self.emit("warning", {"message": message})
+    def _advise(self, message: str) -> None:
+        """Warn of a mistake in the user's method, which may be the cause of other warnings."""
+        self.emit("warning", {"message": message, "is_advice": True})
 
     def report_loss(self, loss: dict[str, Any]) -> None:
         """Report a worker that is gone, as lost unless it was drained or rejoins."""

@@ -111,7 +111,7 @@ class SimWorker(Worker):
         progress.count_letter_wait()
         progress.count_bytes(self._run.network.bytes_moved(self.peer_id))
         for warning in self._newly_cut_off(unreached):
-            self._run.warn(warning)
+            self._run.emit("warning", {"message": warning})
         return Report(
             **self.identity(),
             **self.position(),

@@ -41,8 +41,7 @@ def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
     """
     if state_on not in get_args(StateOn):
         raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
-    is_built_in = type(method).__module__.startswith("gossamer.")
-    return "host" if state_on == "auto" and not is_built_in else state_on
+    return "host" if state_on == "auto" and not method.is_built_in else state_on
 
 
 def choose_state_device(
