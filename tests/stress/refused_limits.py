@@ -56,7 +56,7 @@ CASES: dict[str, tuple[str, int]] = {
     "batch": (f"train demo --set train.batch_size={_MANY}", limits.BATCH_SIZE_MAX),
     "samples": (f"train demo --set measure.samples={_MANY}", limits.SAMPLES_MAX),
     "length": (f"sample run --length {_MANY}", limits.SAMPLE_LENGTH_MAX),
-    "number": (f"train digits --set train.rounds={10**400}", 64),
+    "number": (f"train digits --set train.rounds={10**30}", 64),
     "nested-lists": ("train lists.toml", limits.NESTING_MAX),
     "nested-keys": ("train keys.toml", limits.NESTING_MAX),
     "nested-json": (f"{_PLAN} config.json", limits.NESTING_MAX),

@@ -78,7 +78,7 @@ def replay(
 
     parts = read_tapes(run)
     taped = TapedRun(parts)
-    if parts[0].process["configuration"]["task"] == {"name": "own"}:
+    if parts[0].process["configuration"].get("task") == {"name": "own"}:
         if recipe or until or changes or without or out:
             raise ConfigError(
                 f"the workers of {str(run)!r} had training loops of their own, which cannot be "
@@ -166,7 +166,7 @@ def _replay(
     from gossamer.report.run_folder import RunFolder
     from gossamer.training.devices import numerics_of
 
-    torch.set_num_threads(recipe.run.threads or parts[-1].process["machine"]["threads"])
+    torch.set_num_threads(recipe.run.threads or parts[-1].process["machine"].get("threads", 1))
     if (note := device_note(recipe)) is not None:
         print_note(note)
     folder = None if out is None else RunFolder.create(out, recipe)

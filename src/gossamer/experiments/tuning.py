@@ -23,6 +23,7 @@ from gossamer.report.comparison import (
     label_with,
 )
 from gossamer.tasks.data.partition import permutation
+from gossamer.utils.limits import WHOLE_NUMBER_MAX
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.shell import needs_extra
 
@@ -49,7 +50,11 @@ class TunedRange:
         key, _, rest = text.partition("=")
         low, _, high = (parse_value(part.strip()) for part in rest.partition(".."))
         numbers = all(isinstance(v, int | float) and not isinstance(v, bool) for v in (low, high))
-        if not key.strip() or not numbers or not -math.inf < low < high < math.inf:
+        if (
+            not key.strip()
+            or not numbers
+            or not -WHOLE_NUMBER_MAX <= low < high <= WHOLE_NUMBER_MAX
+        ):
             raise ConfigError(
                 f"--tune {text!r}: KEY=LOW..HIGH expected, such as train.learning_rate=1e-3..1e-2; "
                 f"--sweep runs each value of a list"

@@ -35,8 +35,12 @@ def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[st
 def parse_value(text: str) -> Any:
     """Return the TOML number, boolean, string, array or inline table in `text`; else `text`.
 
-    Raises `ConfigError` for one that is beyond the limits.
+    Raises `ConfigError` for one that is beyond the limits, or that a recipe's file cannot hold.
     """
+    if any("\ud800" <= character <= "\udfff" for character in text):  # bytes of another encoding
+        raise ConfigError(
+            f"the value {shortened(text)!r} is not in UTF-8; type or rename it in UTF-8"
+        )
     try:
         parsed = parse_toml(f"value = {text}")
     except tomllib.TOMLDecodeError:

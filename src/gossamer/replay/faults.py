@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.membership.protocol import LEAD_ROUNDS
-from gossamer.replay.tapes import TapedPart
+from gossamer.replay.tapes import WITH_TAGS, TapedPart
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Fault, Faults, JoinAt, LeaveAt
 
 _LINK_ERRORS = ("LinkFailed", "TimedOut")  # the peer is alive, and its link is down
@@ -20,6 +20,7 @@ _STARTS = {
     "seed": "begins with the parameters of the seed",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} with the state of worker {donor}",
+    "learners": "begins with its learners' parameters",
 }
 _LEFT = {"stopped": "is stopped", "Interrupted": "ends in order"}
 _ENDS = {FINISHED: "finishes", **_LEFT}
@@ -75,7 +76,7 @@ class _Walk:
                 last = _Moment(now_s, event.at[0], 0.0)
                 passed.append(last)
             moment = _Moment(now_s, last.completed, now_s - last.at_s)
-            if event.error in _LINK_ERRORS:
+            if event.error in _LINK_ERRORS and event.key[0] in WITH_TAGS:
                 failures.setdefault(event.key[1], []).append(moment)
         return cls(part, moment, passed, failures)
 

@@ -9,15 +9,49 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
+from pydantic import BaseModel, Field, ValidationError
+
+from gossamer import errors
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
 from gossamer.comm.tags import Tag
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, CommError, ConfigError
+from gossamer.membership.protocol import Counter, Index, Role
 from gossamer.runtime.interfaces import Key
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
+
+_NUMBER_MAX = 1 << 53  # of rounds and times; floats hold these exactly
+
+
+class _Process(BaseModel, strict=True):
+    """The fields of a tape's line about its process that a replay needs."""
+
+    time_s: Annotated[float, Field(ge=0, lt=_NUMBER_MAX)]
+    run_id: str
+    place: Index
+    role: Role
+    life: str
+    workers: Index
+    syncers: Index
+    rounds: int
+    machine: dict[str, Any]
+    configuration: dict[str, Any]
+
+
+class _Part(BaseModel, strict=True):
+    """The fields of a tape's line about a part that a replay needs."""
+
+    start: Literal["seed", "checkpoint", "donor", "learners"]
+    round: Counter
+    donor: Index | None
+    generation: Counter
+    beside: bool
+    at_us: Counter
+    merge: Counter = 0
+    moments_of: Counter | None = None
 
 
 class TapedEvent(NamedTuple):
@@ -113,32 +147,71 @@ class TapedPart:
                 if not text.endswith(b"\n"):
                     return  # torn
                 line = _parsed(text, self.path)
-                if isinstance(line, dict):
-                    if "at" in line:
-                        at = (line["at"], line["sum"])
-                    elif "keys" in line:
+                match [line, -1] if isinstance(line, int) else line:
+                    case [int(number), int(passed_us), *more] if (
+                        0 <= number < len(keys) and -1 <= passed_us < _NUMBER_MAX
+                    ):
+                        key = keys[number]
+                        outcome = more[0] if more else None
+                        if not _is_outcome(outcome, key):
+                            raise _damaged(self.path, text)
+                        if key[0] in WITH_TAGS:
+                            op, peer, kind, later, *rest = key
+                            round_index += later
+                            key = (op, peer, Tag(kind, round_index, *rest))
+                        passed = at if key == ("boundary",) else None
+                        yield TapedEvent(key, passed_us, outcome, passed)
+                    case list() if _is_key(line):
+                        keys.append(tuple(line))
+                    case {"at": int(done), "sum": int() | None} if 0 <= done < _NUMBER_MAX:
+                        at = (done, line["sum"])
+                    case {"keys": _}:
                         keys = []
-                    else:
+                    case {"end": _} | {"process": _} | {"part": _}:
                         return
-                elif isinstance(line, list) and isinstance(line[0], str):
-                    keys.append(tuple(line))
-                else:
-                    number, passed_us, *more = line if isinstance(line, list) else (line, -1)
-                    key = keys[number]
-                    if key[0] in WITH_TAGS:
-                        op, peer, kind, later, *rest = key
-                        round_index += later
-                        key = (op, peer, Tag(kind, round_index, *rest))
-                    outcome = more[0] if more else None
-                    passed = at if key == ("boundary",) else None
-                    yield TapedEvent(key, passed_us, outcome, passed)
+                    case _:
+                        raise _damaged(self.path, text)
+
+
+def _is_key(line: list[Any]) -> bool:
+    """Return whether a line is the key of an event."""
+    match line:
+        case ["recv" | "sent" | "poll" as op, int(peer), str(), *numbers]:
+            most = 1 if op == "poll" else len(Tag._fields) - 1
+            return peer >= 0 and 0 < len(numbers) <= most and all(type(n) is int for n in numbers)
+        case [str(op), *words]:
+            return op not in (*WITH_TAGS, "poll") and all(isinstance(word, str) for word in words)
+    return False
+
+
+def _is_outcome(outcome: object, key: Key) -> bool:
+    """Return whether an event of this key can have the outcome."""
+    match outcome:
+        case str(name):
+            kind = getattr(errors, name, None)
+            return isinstance(kind, type) and issubclass(kind, CommError) and key[0] != "poll"
+        case int() | [int(), str()]:
+            return True
+    return key[0] != "poll"
 
 
 def _parsed(text: bytes, path: Path) -> Any:
     try:
         return json.loads(text)
-    except ValueError:
-        raise CheckpointError(f"{path} is damaged: it holds the line {text[:80]!r}") from None
+    except (ValueError, RecursionError):
+        raise _damaged(path, text) from None
+
+
+def _damaged(path: Path, text: bytes) -> CheckpointError:
+    return CheckpointError(f"{path} is damaged: it holds the line {text[:80]!r}")
+
+
+def _has_fields(kind: type[BaseModel], line: object) -> bool:
+    try:
+        kind.model_validate(line)
+    except ValidationError:
+        return False
+    return True
 
 
 class Reader:
@@ -176,7 +249,10 @@ class Reader:
 
 
 def parts_of(path: Path) -> list[TapedPart]:
-    """Return the parts on one tape, in order. Raises `ConfigError` for one of another version."""
+    """Return the parts on one tape, in order.
+
+    Raises `ConfigError` for a tape of another version, and `CheckpointError` for a damaged one.
+    """
     found: list[TapedPart] = []
     process: dict[str, Any] = {}
     offset = 0
@@ -185,18 +261,22 @@ def parts_of(path: Path) -> list[TapedPart]:
             offset += len(text)
             if not text.startswith(b"{") or not text.endswith(b"\n"):
                 continue
-            line = _parsed(text, path)
-            if "process" in line:
-                process = line["process"]
-                if process["version"] != TAPE_VERSION:
+            match _parsed(text, path):
+                case {"process": {"version": version}} if version != TAPE_VERSION:
                     raise ConfigError(
                         f"{path} was written by another version of gossamer (tape "
-                        f"{process['version']}, here {TAPE_VERSION}); replay it with that one"
+                        f"{version}, here {TAPE_VERSION}); replay it with that one"
                     )
-            elif "part" in line:
-                found.append(TapedPart(path, process, line["part"], None, offset))
-            elif "end" in line:
-                found[-1] = replace(found[-1], end=line["end"])
+                case {"process": about} if _has_fields(_Process, about):
+                    process = about
+                case {"part": about} if process and _has_fields(_Part, about):
+                    found.append(TapedPart(path, process, about, None, offset))
+                case {"end": str(end)} if found:
+                    found[-1] = replace(found[-1], end=end)
+                case {"at": _} | {"keys": _}:
+                    pass  # among the events
+                case _:
+                    raise _damaged(path, text)
     return found
 
 
@@ -228,6 +308,6 @@ def unlike(parts: Sequence[TapedPart], here: dict[str, Any]) -> list[str]:
         f"{name} is {here[name]} here, and was {there}"
         for part in parts
         for name, there in part.process["machine"].items()
-        if there != here[name] and not (name == "device" and part.is_syncer_on_host)
+        if there != here.get(name, there) and not (name == "device" and part.is_syncer_on_host)
     }
     return sorted(found)

@@ -113,6 +113,23 @@ def test_a_header_of_wrong_fields_parses_or_is_refused(data: st.DataObject) -> N
     assert wire.pack_header(header) == sealed(bytes(body))
 
 
+@settings(max_examples=60)
+@given(headers, st.data())
+def test_a_spliced_header_is_refused_or_has_a_payload(header: Header, data: st.DataObject) -> None:
+    """With bytes lost or added behind a valid checksum, all later fields are out of place."""
+    body = body_of(header)
+    start = data.draw(st.integers(6, len(body)))
+    end = start + data.draw(st.sampled_from([0, 1, 8, len(body)]))
+    frame = sealed(body[:start] + data.draw(st.binary(max_size=9)) + body[end:])
+    try:
+        parsed = wire.parse_header(frame)
+    except Refused:
+        return
+    assert wire.pack_header(parsed) == frame
+    if parsed.num_bytes <= wire.CHUNK_BYTES_MAX:
+        assert wire.new_payload(parsed).shape == parsed.shape
+
+
 def changed(offset: int, layout: str, value: int) -> bytes:
     """The header with one field replaced; offsets are from the start of the fixed fields."""
     body = bytearray(body_of(HEADER))
