@@ -2,7 +2,8 @@
 
 Float buffers are averaged with the parameters and never reach an outer optimizer; integer ones
 (counters) take the maximum. Buffers outside the state dict, and those with infinite values
-(attention masks), stay as the module has them. Models without buffers send nothing.
+(attention masks), stay as the module has them. Models without buffers send nothing, and of large
+buffers only those are sent in which the workers differ (`buffer_marks`).
 """
 
 from __future__ import annotations
@@ -10,13 +11,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
+from torch import Tensor
 
+from gossamer.comm import buffer_marks
 from gossamer.comm.checks import checked
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, Round
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError
 from gossamer.mixing.matchings import partner_of, random_matching
+from gossamer.training.layout import gather, scatter
 
 
 async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int]) -> None:
@@ -28,13 +32,28 @@ async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int])
     if len(group) < 2:
         return
     replica = ctx.replica
-    if replica.buffers.numel():
-        await average_survivors(
-            ctx, round_, "buffers", replica.buffers, group=group, traffic=CONTROL
-        )
-    if replica.counters.numel():
+    if not buffer_marks.compares_buffers(replica):
+        await _agree(ctx, round_, group, replica.buffers, replica.counters)
+        return
+    marks = await ctx.compute(buffer_marks.marks_of, replica)
+    group = await average_survivors(
+        ctx, round_, buffer_marks.KIND, marks, group=group, traffic=CONTROL
+    )
+    of_floats, of_counters = buffer_marks.differing(replica, marks, len(group))
+    floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
+    await _agree(ctx, round_, group, floats, counters)
+    scatter(replica.buffers, of_floats, floats)
+    scatter(replica.counters, of_counters, counters)
+
+
+async def _agree(
+    ctx: Context, round_: Round, group: Sequence[int], floats: Tensor, counters: Tensor
+) -> None:
+    if floats.numel():
+        await average_survivors(ctx, round_, "buffers", floats, group=group, traffic=CONTROL)
+    if counters.numel():
         tag = round_.tag("counters")
-        mine = replica.counters.clone()
+        mine = counters.clone()
         peers = [worker for worker in group if worker != ctx.worker]
         for peer in peers:
             ctx.send(peer, tag, mine, CONTROL)
@@ -43,7 +62,7 @@ async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int])
                 theirs = checked(await ctx.recv(peer, tag), mine)
             except CommError:
                 continue
-            torch.maximum(replica.counters, theirs, out=replica.counters)
+            torch.maximum(counters, theirs, out=counters)
 
 
 async def synchronise_buffers_in_pairs(ctx: Context, round_: Round) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import torch
+from torch import Tensor
 
+from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
 from gossamer.errors import RunFailed
+from gossamer.training.layout import gather, scatter
 
 KIND = "final"
 
@@ -32,14 +35,27 @@ async def average_replicas(
     )
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
-    if replica.buffers.numel():
-        round_ = await all_reduce_until_complete(ctx, round_, KIND, replica.buffers, step=2)
-    if replica.counters.numel():
-        own = replica.counters.double()
+    if not buffer_marks.compares_buffers(replica):
+        await _average_buffers(ctx, round_, replica.buffers, replica.counters)
+        return workers
+    marks = await ctx.compute(buffer_marks.marks_of, replica)
+    round_ = await all_reduce_until_complete(ctx, round_, KIND, marks, step=4)
+    of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
+    floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
+    await _average_buffers(ctx, round_, floats, counters)
+    scatter(replica.buffers, of_floats, floats)
+    scatter(replica.counters, of_counters, counters)
+    return workers
+
+
+async def _average_buffers(ctx: Context, round_: Round, floats: Tensor, counters: Tensor) -> None:
+    if floats.numel():
+        round_ = await all_reduce_until_complete(ctx, round_, KIND, floats, step=2)
+    if counters.numel():
+        own = counters.double()
         mean = own.clone()
         await all_reduce_until_complete(ctx, round_, KIND, mean, step=3)
-        replica.counters.copy_(torch.where(mean == own, replica.counters, mean.round().long()))
-    return workers
+        counters.copy_(torch.where(mean == own, counters, mean.round().long()))
 
 
 async def _average_parameters(

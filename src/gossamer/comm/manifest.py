@@ -69,6 +69,11 @@ _TYPES = {
 }
 
 
+def is_sendable(dtype: torch.dtype) -> bool:
+    """Return whether a state may have tensors of this type."""
+    return dtype in _TYPES.values()
+
+
 @dataclass(frozen=True, slots=True)
 class Item:
     """One tensor of a state."""

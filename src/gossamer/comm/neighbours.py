@@ -13,13 +13,14 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from gossamer.comm import buffer_marks
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round, Transfer
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
-from gossamer.training.layout import blocks_of
+from gossamer.training.layout import blocks_of, gather, scatter
 from gossamer.utils.tensors import as_one_call
 
 
@@ -161,13 +162,16 @@ async def mix_buffers(
 ) -> None:
     """Mix float buffers with neighbours, and take the maximum of integer ones, in place.
 
-    Models without buffers send nothing.
+    Models without buffers send nothing; for large buffers see `buffer_marks`.
 
     Args:
         neighbours: as in `mix_neighbours`, with weights that leave the own one at 0 or more, so
             that variances stay so.
     """
     replica = ctx.replica
+    if buffer_marks.compares_buffers(replica):
+        await _mix_differing_buffers(ctx, round_, dict(neighbours), step)
+        return
     if replica.buffers.numel():
         await mix_neighbours(
             ctx, round_, "buffers", replica.buffers, neighbours, step=step, traffic=CONTROL
@@ -179,3 +183,35 @@ async def mix_buffers(
         received = await exchange(ctx, tag, mine, peers)
         for theirs in received.values():
             torch.maximum(replica.counters, theirs, out=replica.counters)
+
+
+async def _mix_differing_buffers(
+    ctx: Context, round_: Round, weights: Mapping[int, float], step: int
+) -> None:
+    """Do as `mix_buffers`, and send each neighbour only the buffers in which the two differ."""
+    replica = ctx.replica
+
+    def view(kind: str, values: Tensor) -> PeerView:
+        return PeerView(ctx, kind, values, traffic=CONTROL, is_bounded=kind == "buffers")
+
+    marks = await ctx.compute(buffer_marks.marks_of, replica)
+    tag = round_.tag(buffer_marks.KIND, step=step)
+    received = await exchange(ctx, tag, view(tag.kind, marks), list(weights))
+    swaps = []
+    async with ctx.task_group() as tasks:
+        for peer, peer_marks in received.items():
+            selection = buffer_marks.differing(replica, (marks + peer_marks) / 2, 2)
+            vectors = {"buffers": replica.buffers, "counters": replica.counters}
+            for (kind, vector), slices in zip(vectors.items(), selection, strict=True):
+                if slices:
+                    mine = gather(vector, slices)
+                    swapping = swap(ctx, round_.tag(kind, step=step), view(kind, mine), peer)
+                    swaps.append((peer, vector, slices, mine, tasks.start(swapping)))
+    for peer, vector, slices, mine, swapped in swaps:
+        if (theirs := swapped.result()) is None:
+            continue
+        now = gather(vector, slices)
+        if vector.is_floating_point():
+            scatter(vector, slices, now.add_(theirs - mine, alpha=weights[peer]))
+        else:
+            scatter(vector, slices, torch.maximum(now, theirs))

@@ -47,6 +47,7 @@ async def outer_step(
         learning_rate=learning_rate,
         momentum=momentum,
         copy_to=ctx.replica.parameters,
+        frozen=ctx.replica.frozen,
     )
     await ctx.compute(_nothing)
 

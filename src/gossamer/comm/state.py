@@ -143,6 +143,11 @@ def moments_of(replica: Replica) -> dict[str, Tensor]:
     return {f"moments.{name}": own[name] for name in sorted(own)}
 
 
+def kept_of(replica: Replica) -> dict[str, Tensor]:
+    """Return the tensors of `Replica.kept` by their names in a state; not copies."""
+    return {f"kept.{name}": tensor for name, tensor in replica.kept.items()}
+
+
 def below(prefix: str, named: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors whose names begin with a prefix, without it."""
     return {n.removeprefix(prefix): named[n] for n in named if n.startswith(prefix)}

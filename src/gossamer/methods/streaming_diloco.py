@@ -166,6 +166,7 @@ class StreamingDiLoCo(Method):
                     delta,
                     learning_rate=self.outer_learning_rate,
                     momentum=self.outer_momentum,
+                    frozen=replica.frozen,
                 )
                 await ctx.refresh_parameters(part.slices, to_write=True)
                 await ctx.compute(self._receive, replica, state, part)

@@ -20,6 +20,7 @@ def nesterov_step_(
     learning_rate: float,
     momentum: float,
     copy_to: Tensor | None = None,
+    frozen: Sequence[slice] = (),
 ) -> None:
     """Do one outer step in place: `v <- mu v + Delta; z <- z - lr (Delta + mu v)`.
 
@@ -30,9 +31,14 @@ def nesterov_step_(
         learning_rate: lr, outer learning rate. The effective rate is lr / (1 - mu).
         momentum: mu in [0, 1).
         copy_to: [P], receives the new z too, while it is in the cache.
+        frozen: slices that this worker does not train now. Those that no worker has changed lose
+            their velocity, and stay where they are.
     """
     if point.is_meta:  # nothing to compute, and torch works out shapes at length
         return
+    for piece in frozen:
+        if float(torch.linalg.vector_norm(delta[piece])) == 0:
+            velocity[piece].zero_()
     copies = () if copy_to is None else (copy_to,)
     for z, v, d, *others in blocks_of(point, velocity, delta, *copies):
         v.mul_(momentum).add_(d)
@@ -50,12 +56,23 @@ def nesterov_step_on_(
     *,
     learning_rate: float,
     momentum: float,
+    frozen: Sequence[slice] = (),
 ) -> None:
     """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
     if point.is_meta:
         return
     parts = torch.split(delta, [piece.stop - piece.start for piece in slices]) if slices else ()
     for piece, part in zip(slices, parts, strict=True):
+        inside = [
+            slice(max(each.start - piece.start, 0), min(each.stop, piece.stop) - piece.start)
+            for each in frozen
+            if each.start < piece.stop and piece.start < each.stop
+        ]
         nesterov_step_(
-            point[piece], velocity[piece], part, learning_rate=learning_rate, momentum=momentum
+            point[piece],
+            velocity[piece],
+            part,
+            learning_rate=learning_rate,
+            momentum=momentum,
+            frozen=inside,
         )

@@ -179,6 +179,8 @@ class Player:
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:
             self.replica.worker = self.peer_id
+            if not self.part.about.get("compares_buffers"):  # the releases sent all of them
+                self.replica.buffer_sizes = None
         self._ctx = self._new_context(engine)
         self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
         self._ctx.answers_between_steps = self.part.about.get("answers_between_steps", False)

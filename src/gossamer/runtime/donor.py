@@ -8,17 +8,35 @@ its donor.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.tags import Tag
-from gossamer.errors import OutOfSync, RunFailed
+from gossamer.errors import ConfigError, EncodingError, OutOfSync, RunFailed
 from gossamer.membership.protocol import Entry, View
 from gossamer.runtime.state_transfer import Donation, donate
 
 Pack = Callable[[MethodState], Awaitable[Donation]]
+
+PACKING_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    ConfigError,
+    EncodingError,
+    LookupError,
+    MemoryError,
+    OSError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
+"""Errors of a state that cannot be copied. They fail the donation, and the donor trains on."""
+
+_log = logging.getLogger(__name__)
 
 
 def join_tag(entry: Entry) -> Tag:
@@ -60,7 +78,13 @@ class Donor:
         donation: Donation | None = None
         while due := [e for e in self._asked(newest()) if e.round == state.rounds_completed]:
             if donation is None:
-                donation = await self._pack(state)
+                try:
+                    donation = await self._pack(state)
+                except PACKING_ERRORS as error:
+                    reason = f"worker {self._worker} cannot copy its state: {error!r:.200}"
+                    _log.warning("%s; it trains on, and the joiner waits for a donor", reason)
+                    for entry in due:
+                        self._start(entry, self._decline(entry, reason))
                 continue  # look again for joiners assigned meanwhile
             for entry in due:
                 self._start(entry, self._donate(ctx, entry, donation))
@@ -101,7 +125,7 @@ class Donor:
         try:
             given = await donate(ctx, entry.worker, join_tag(entry), donation)
             reason = "cannot reach the joiner"
-        except OSError as error:  # in reading the temporary copy
+        except PACKING_ERRORS as error:  # in reading the temporary copy, or sending a part
             given, reason = False, f"has lost the state: {error}"
         if not given:
             await self._decline(entry, f"worker {self._worker} {reason}")

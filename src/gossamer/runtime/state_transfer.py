@@ -13,7 +13,7 @@ import asyncio
 import hashlib
 import json
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from types import MappingProxyType
@@ -28,6 +28,7 @@ from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
+    kept_of,
     moments_of,
     shared_tensors,
     state_scalars,
@@ -85,7 +86,7 @@ def pack(
         rounded: see `gossamer.methods.base.Method.rounded_for_joiners`.
         keep: makes the parts, one after the other, and returns a reader for each.
     """
-    named = _sent_of(replica, state)
+    named = _sent_of(replica, state) | kept_of(replica)
     if moments == "donor":
         named |= moments_of(replica)
     items = [Item.of(name, tensor, rounded) for name, tensor in named.items()]
@@ -160,9 +161,10 @@ async def accept(
     replica = ctx.replica
     targets = _sent_of(replica, blank)
     header, items = _read_header(head, donor)
-    check_model(header.get("model"), replica.model, f"worker {donor}")
+    check_model(header.get("model"), replica.model, f"worker {donor}", [i.name for i in items])
     _check_counters(header, blank, donor, tag.round_index)
-    _check_items(items, targets, donor, largest=max(replica.layout.numel, _LARGEST_OTHER))
+    largest = max(replica.layout.numel, replica.kept_numel_max, _LARGEST_OTHER)
+    _check_items(items, targets, donor, largest=largest)
     others = {
         item.name: replica.parameters.new_empty(item.shape, dtype=item.dtype)
         for item in items
@@ -194,6 +196,7 @@ async def accept(
     replica.steps_completed = header["steps_completed"]
     replica.learning_rate = header["learning_rate"]
     replica.schedule = header.get("schedule", replica.schedule)
+    replica.kept = below("kept.", others)
     if replica.optimizer is not None and moments != "keep":
         load = replica.optimizer.load_state_tensors
         await ctx.compute(load, below("moments.", others), copy=False)
@@ -246,22 +249,29 @@ def _check_items(
         item = known.get(name)
         if item is None or (item.shape, item.dtype) != (tuple(target.shape), target.dtype):
             raise PayloadCorrupt(f"worker {donor} has another {name}: not of this model")
-    if len(known) < len(items) or any(item.numel > largest for item in items):
+    if len(known) < len(items) or any(i.numel > largest and i.name not in targets for i in items):
         raise PayloadCorrupt(f"worker {donor} has a state that is larger than its model")
 
 
-def check_model(theirs: object, mine: Mapping[str, str], whose: str) -> None:
+def check_model(
+    theirs: object, mine: Mapping[str, str], whose: str, tensors: Iterable[str] = ()
+) -> None:
     """Raise `ConfigError` with the first difference, if two models differ.
 
     Args:
         theirs, mine: values of `Replica.model`; nothing is compared if `mine` is empty.
         whose: "worker 2", or where else theirs comes from.
+        tensors: the names in their state. Frozen parameters that it brings along may differ.
     """
     if not mine or theirs == mine:
         return
     if not isinstance(theirs, dict):
         raise PayloadCorrupt(f"{whose} does not say what its model is")
-    name = next(name for name in {**mine, **theirs} if mine.get(name) != theirs.get(name))
+    brought = {f"frozen parameter {name.removeprefix('kept.')!r}" for name in tensors}
+    names = [name for name in {**mine, **theirs} if name not in brought]
+    name = next((name for name in names if mine.get(name) != theirs.get(name)), None)
+    if name is None:
+        return
     raise ConfigError(
         f"{whose} has another model: {name} is {theirs.get(name, 'missing')} there, and "
         f"{mine.get(name, 'missing')} here; all workers build the same model, in the same order, "

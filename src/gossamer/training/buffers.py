@@ -10,9 +10,13 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.tensors import is_finite
 
-_ADVICE = "a buffer that workers agree on keeps its shape and type (others: `persistent=False`)"
+_ADVICE = (
+    "a buffer that workers agree on keeps its shape and type (others: `persistent=False`); if the "
+    "first batch sets them, run one through the model in the task's `build` or before `gm.join`"
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -20,9 +24,9 @@ class BufferLayout:
     """The persistent buffers of a model, in its own order; empty ones take no room.
 
     Complex ones are pairs of floats, and bool ones are integers. Buffers that are not in the state
-    dict (caches such as rotary tables), and those with infinite values (attention masks), belong to
-    the module and are left alone: all replicas see the same ones, so nothing that training changes
-    may be kept in them.
+    dict (caches such as rotary tables), those with infinite values (attention masks), and sparse,
+    quantised or expanded ones belong to the module and are left alone; `StateWatch` finds out if
+    training changes them.
 
     Args:
         floats, integers: the module's own tensors by name.
@@ -33,22 +37,34 @@ class BufferLayout:
 
     @classmethod
     def of(cls, model: nn.Module) -> BufferLayout:
+        """Return a model's layout."""
         persistent = {plain_name(name) for name in model.state_dict()}
         floats: dict[str, Tensor] = {}
         integers: dict[str, Tensor] = {}
         for name, buffer in model.named_buffers():
-            if plain_name(name) in persistent and is_finite(_real(buffer)):
+            if plain_name(name) in persistent and _can_be_averaged(buffer):
                 is_float = buffer.is_floating_point() or buffer.is_complex()
                 (floats if is_float else integers)[name] = buffer
         return cls(floats, integers)
 
     @property
+    def names(self) -> list[str]:
+        """The plain names of all buffers, in the order of the vectors."""
+        return [plain_name(name) for name in (*self.floats, *self.integers)]
+
+    @property
+    def sizes(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """The values of each buffer in the vector of floats, and in that of integers."""
+        floats = tuple(_real(buffer).numel() for buffer in self.floats.values())
+        return floats, tuple(buffer.numel() for buffer in self.integers.values())
+
+    @property
     def num_floats(self) -> int:
-        return sum(_real(buffer).numel() for buffer in self.floats.values())
+        return sum(self.sizes[0])
 
     @property
     def num_integers(self) -> int:
-        return sum(buffer.numel() for buffer in self.integers.values())
+        return sum(self.sizes[1])
 
     @property
     def dtype(self) -> torch.dtype:
@@ -105,6 +121,13 @@ class BufferLayout:
                 stop = start + shape.numel()
                 yield name, own, flat[..., start:stop].view((*flat.shape[:-1], *shape))
                 start = stop
+
+
+def _can_be_averaged(buffer: Tensor) -> bool:
+    if unusual_kind(buffer) is not None:
+        return False
+    is_float8 = buffer.is_floating_point() and buffer.element_size() == 1  # which has no sum
+    return not is_float8 and is_finite(_real(buffer))
 
 
 def _real(buffer: Tensor) -> Tensor:

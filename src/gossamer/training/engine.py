@@ -35,12 +35,14 @@ from gossamer.training.devices import (
     to_device,
 )
 from gossamer.training.generate import generate
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import ParameterLayout, gather, merge, scatter
 from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
+from gossamer.training.shared_module import SharedModuleCheck, check_viewable
 from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes
+from gossamer.training.tensor_kinds import exported_tensors
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.tensors import norm_of
 
@@ -112,6 +114,7 @@ class Engine:
         self._is_initial = True  # it has the weights that it was built with
         self.layout = ParameterLayout.of(self.model)
         if real:
+            check_viewable(self.model, self.layout)
             move_model(self.model, self.device)
             if training.compile:
                 compile_model(self.model, self.device)
@@ -123,7 +126,10 @@ class Engine:
         self._hidden = hidden_matrices(self.model) if training.optimizer == "muon" else frozenset()
         self._gradient = self._new(self.layout.numel if trains else 0).zero_()
         self._cast = [s for s in self.layout.slots if s.dtype is not self.layout.dtype]
+        self._views: dict[str, Tensor] = {}  # that `attach` has given the parameters
+        self._check: SharedModuleCheck | None = None
         if real and trains:
+            self._check = SharedModuleCheck(self.model, self.layout, self.buffer_layout)
             self._collect_gradients(self._gradient)
 
     def _build(self) -> nn.Module:
@@ -176,6 +182,7 @@ class Engine:
                 counters=integers.clone(),
                 optimizer=self._new_optimizer(rows[worker]) if trains else None,
                 learning_rate=learning_rate_at(0, self.training, self.total_steps),
+                buffer_sizes=self.buffer_layout.sizes,
             )
             for worker in range(num_workers)
         ]
@@ -201,7 +208,7 @@ class Engine:
         for name, view in self.layout.views(parameters).items():
             parameter = self._parameters[name]
             if parameter.dtype is self.layout.dtype:
-                parameter.data = view
+                parameter.data = self._views[name] = view
         self._refresh_cast(parameters)
         self.buffer_layout.load(self.model, buffers, counters)
 
@@ -398,7 +405,19 @@ class Engine:
                     flat[slot.offset : slot.end].view(slot.shape).add_(grad)
             total += self._number(weighted.detach())
         self._check_finite("training loss", total, replica)
+        self._follow_model(replica)
         return total
+
+    def _follow_model(self, replica: Replica) -> None:
+        """Take over what the task's loss has done to the parameters: frozen some, or set `data`."""
+        if self._check is not None:
+            self._check.after_batch()
+        slots = (s for s in self.layout.slots if not self._parameters[s.name].requires_grad)
+        replica.frozen = merge(slice(slot.offset, slot.end) for slot in slots)
+        for name, view in self._views.items():
+            parameter = self._parameters[name]
+            if parameter.data_ptr() != view.data_ptr():
+                parameter.data = view.copy_(parameter.data)
 
     def _check_parts(self, batch: Batch) -> None:
         """Raise `ConfigError` where a batch's loss is not the mean of those of its parts."""
@@ -437,7 +456,9 @@ class Engine:
             self._gradient.mul_((limit / norm).clamp(max=1.0))
         elif 0 < limit < norm:
             self._gradient.mul_(limit / norm)
+        held = gather(replica.parameters, replica.frozen)  # momentum and decay would move them
         replica.optimizer.step(replica.learning_rate)
+        scatter(replica.parameters, replica.frozen, held)
         self._refresh_cast(replica.parameters)
         self._count(replica, 1, float("nan"))
 
@@ -517,8 +538,7 @@ class Engine:
     ) -> dict[str, Tensor]:
         """The model's own state dict for a flat vector, copied to host memory."""
         self.attach(parameters, buffers, counters)
-        named = self.model.state_dict().items()  # a module may keep something else there
-        return {name: host_copy(value) for name, value in named if isinstance(value, Tensor)}
+        return {name: host_copy(value) for name, value in exported_tensors(self.model).items()}
 
 
 def check_points(points: Sequence[Tensor], num_batches: int, size: int) -> None:

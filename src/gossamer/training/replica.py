@@ -47,6 +47,12 @@ class Replica:
         model: a description of each parameter and buffer by name, in order, which must be equal in
             all processes that build their own model; empty where the recipe builds it.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
+        buffer_sizes: values of each buffer in `buffers`, and in `counters`; None: they are not
+            compared (`gossamer.comm.buffer_marks`).
+        frozen: slices of `parameters` that were frozen after the run began, as of the last step.
+        kept: tensors of a user's model that are in none of the vectors and have changed, by name;
+            they are saved and given to joiners, and not averaged.
+        kept_numel_max: values of the largest tensor that may come to be in `kept`.
     """
 
     worker: int
@@ -62,6 +68,10 @@ class Replica:
     share_of_run: float | None = None
     model: dict[str, str] = field(default_factory=dict)
     schedule: dict[str, Any] = field(default_factory=dict)
+    buffer_sizes: tuple[tuple[int, ...], tuple[int, ...]] | None = None
+    frozen: tuple[slice, ...] = ()
+    kept: dict[str, Tensor] = field(default_factory=dict)
+    kept_numel_max: int = 0
 
     def __setattr__(self, name: str, value: object) -> None:
         if name == "parameters" and vars(self).get(name, value) is not value:

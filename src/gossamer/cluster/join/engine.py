@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
+from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import (
     KeepsSchedule,
@@ -91,9 +92,14 @@ class UserEngine:
             buffers=self.values.floats,
             counters=self.values.integers,
             optimizer=self._moments,
+            buffer_sizes=self.values.buffer_sizes,
         )
         # Any other was copied from a donor or checkpoint.
         self._own_schedule = self.replica.schedule
+        self._own_kept = self.replica.kept
+        self._kept: KeptState | None = None  # from `begin` on
+        self._frozen = FrozenCheck()
+        self._warnings: list[str] = []  # that the user has not been told yet
         self._first_schedule = {} if schedule is None else schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
@@ -257,6 +263,8 @@ class UserEngine:
         self.values.read()
         self.copies_parameters = not self.values.is_shared()
         self.replica.model = self.values.about()
+        self._kept = KeptState(self.values.model, self.site, self.values.names, self._warnings)
+        self.replica.kept_numel_max = self._kept.numel_max
         self._steps = StepCheck()
         finish_queued(self.values.device)
         self.site.meet()
@@ -280,6 +288,8 @@ class UserEngine:
 
     def new_warnings(self) -> Iterator[str]:
         """Yield warnings about the user's loop; call it once for each step, before `step`."""
+        while self._warnings:
+            yield self._warnings.pop(0)
         if (warning := self.rate_warning()) is not None:
             yield warning
         if self._steps is not None and self._steps.called():
@@ -364,6 +374,9 @@ class UserEngine:
             if command.get("method_is_new"):
                 self._behind = set()
                 self._written = set(self._all_slots)
+            if self._kept is not None and command.get("kept"):
+                with self.copying():
+                    self._kept.give(command["kept"], self.replica.kept)
             if command["what"] == "over":
                 self.outcome = EndOfPart(command["summary"], raisable(command["error"]))
                 if self.site.speaks:
@@ -412,6 +425,9 @@ class UserEngine:
             return {"what": "wait"}
         command: dict[str, Any] = {"method_is_new": self._method_is_new}
         self._method_is_new = False
+        if self.replica.kept is not self._own_kept:
+            self._own_kept = self.replica.kept
+            command["kept"] = {name: list(own.shape) for name, own in self._own_kept.items()}
         if isinstance(asked, Asked) and asked.what != "train":
             return {**command, "what": asked.what, "slots": asked.slots, "to_write": asked.to_write}
         replica = self.replica
@@ -450,6 +466,13 @@ class UserEngine:
     def _begin_turn(self, command: dict[str, Any]) -> None:
         self._load_state(command)
         self._in_parts = command["in_parts"]
+        if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
+            self._warnings.append(
+                f"parameter {self.layout.names[frozen[0]]!r} is frozen, and the method still moves "
+                f"it: by the values of other workers, or by a momentum or a codec of its own. "
+                f"Freeze it on all workers at the same step, with diloco or local_sgd, or before "
+                f"`gm.join`"
+            )
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
         if not self._has_stepped and self.site.size > 1:
@@ -476,6 +499,9 @@ class UserEngine:
             self.values.take_buffers()
             if not self._in_parts:
                 self._refresh(None, to_write=True)
+        frozen = self.values.frozen()
+        self.replica.frozen = self.values.slices_of(frozen)
+        self._frozen.trained(self.values.sample(frozen))
         if not self._in_parts and self.optimizer is not None:
             self.optimizer.check()
         mean = loss / self._num_steps / self.site.size
@@ -493,6 +519,8 @@ class UserEngine:
             self._written |= self.values.rounded()
         self.values.take_parameters(wanted & self._behind)
         self._behind -= wanted
+        if slots is None and self._kept is not None:
+            self.replica.kept = self._own_kept = self._kept.take()
         if slots is None and self._schedule is not None:
             self.replica.schedule = self._own_schedule = self._schedule.state()
 

@@ -24,7 +24,8 @@ from gossamer.cluster.join.state_device import StateOn, choose_state_device
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError
 from gossamer.training.buffers import BufferLayout
-from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, plain_name
+from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, merge, plain_name
+from gossamer.training.tensor_kinds import dense_parts, exported_tensors, overlapping, unusual_kind
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
 Slots = Collection[int] | None
@@ -46,8 +47,9 @@ class UserParameters:
     """Copies a model's values from and to flat vectors, which hold this process's share of them.
 
     In a site of one process, parameters on the CPU become views of the flat vector if they have its
-    type. The parameter objects stay, so optimizers keep working. The user may move or cast the
-    model later, or replace its parameters: they are looked up each time.
+    type and order of elements, and share no memory. The parameter objects stay, so optimizers keep
+    working. The user may move or cast the model later, or replace its parameters: they are looked
+    up each time.
 
     Each process of a site has one, and calls the same methods in the same order.
 
@@ -69,6 +71,11 @@ class UserParameters:
         self._site = site
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
+        self.buffer_sizes = self._buffers.sizes
+        self.names = (*self.layout.names, *self._buffers.names)
+        _check_buffers(self._buffers)
+        sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
+        self._owns: dict[int, Tensor] = {}  # by slot, as they were last looked up
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         self._shares = [share_of(site, shape) for shape in self.shapes]
         sizes = (share.stop - share.start for share in self._shares)
@@ -84,9 +91,10 @@ class UserParameters:
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
         self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
         self.read()
-        for own, _, flat, _ in self._parameters() if site.size == 1 else ():
-            is_plain = own.is_cpu and not hasattr(own, "to_local")
-            if is_plain and flat.is_cpu and own.dtype is flat.dtype:
+        for name, (own, _, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
+            is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
+            is_alone = site.size == 1 and name not in sharing
+            if is_plain and is_alone and flat.is_cpu and own.dtype is flat.dtype:
                 own.data = _with_own_storage(flat).view(own.shape)
 
     def read(self) -> None:
@@ -113,6 +121,7 @@ class UserParameters:
             for name in (slot.name, *slot.aliases):
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
+            self._owns[index] = own
             if slots is None or index in slots:
                 yield self._locate(own, index)
         for name, parameter in named.items():
@@ -146,6 +155,15 @@ class UserParameters:
             is_same_memory(own, flat.view(own.shape)) for own, _, flat, _ in self._parameters()
         )
 
+    def frozen(self) -> list[int]:
+        """Return the slots whose parameters have been frozen since `gm.join`."""
+        return [index for index, own in self._owns.items() if not own.requires_grad]
+
+    def slices_of(self, slots: Sequence[int]) -> tuple[slice, ...]:
+        """Return the slices of the site's flat vector that hold these ascending slots."""
+        chosen = (self.layout.slots[index] for index in slots)
+        return merge(slice(slot.offset, slot.end) for slot in chosen)
+
     def rounded(self) -> set[int]:
         """Return the slots whose parameters have fewer bits in the model than in the vector."""
         sizes = [own.dtype.itemsize for own, *_ in self._parameters()]
@@ -169,8 +187,7 @@ class UserParameters:
         """Return the model's tensors by name, on a site's first process; see `whole_of`."""
         named = {
             plain_name(name): whole_of(self._site, own)
-            for name, own in self.model.state_dict().items()
-            if isinstance(own, Tensor)  # a module may store other things there
+            for name, own in exported_tensors(self.model).items()
         }
         self._site.meet()
         return {name: whole.cpu() for name, whole in named.items()} if self._site.speaks else {}
@@ -198,7 +215,8 @@ class UserParameters:
         self._site.meet()
         if not self._site.speaks:
             return 0
-        return checksum(values.bfloat16() if values.is_floating_point() else values)
+        parts = [values] if unusual_kind(frozen) is None else dense_parts(values)
+        return sum(checksum(p.bfloat16() if p.is_floating_point() else p) for p in parts) % 2**64
 
     def give(self, slots: Slots = None) -> None:
         """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
@@ -243,6 +261,33 @@ class UserParameters:
         """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
+
+
+def _check_buffers(buffers: BufferLayout) -> None:
+    for name, buffer in (buffers.floats | buffers.integers).items():
+        if buffer.is_meta:
+            raise ConfigError(
+                f"buffer {name!r} is on the meta device and has no values: give it some before "
+                f"`gm.join`"
+            )
+
+
+def _sharing_memory(
+    model: nn.Module, trained: Collection[str], buffers: Collection[str]
+) -> set[str]:
+    """Return the names of the tensors that share memory with another.
+
+    Raises `ConfigError` for an exchanged buffer that does with a trained parameter.
+    """
+    named = {plain_name(n): own for n, own in (*model.named_parameters(), *model.named_buffers())}
+    pairs = list(overlapping(named))
+    for one, other in (*pairs, *map(reversed, pairs)):
+        if one in buffers and other in trained:
+            raise ConfigError(
+                f"buffer {one!r} shares memory with parameter {other!r}, and its average would "
+                f"undo the outer step: register a `.clone()`, or use `persistent=False`"
+            )
+    return {name for pair in pairs for name in pair}
 
 
 def _with_own_storage(flat: Tensor) -> Tensor:

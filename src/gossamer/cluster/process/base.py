@@ -466,6 +466,7 @@ class Process(Participant):
             "answers_between_steps": ctx.answers_between_steps,
             "takes_means_early": ctx.takes_means_early,
             "norms_by_blocks": Engine.norms_by_blocks,
+            "compares_buffers": True,
         }
         return self._tape.part({**entry, **about, **ways})
 

@@ -35,6 +35,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     S,
     below,
+    kept_of,
     moments_of,
     progress_of,
     set_progress,
@@ -89,7 +90,8 @@ class Snapshot(NamedTuple):
         cls, replica: Replica, state: MethodState, left_out: Sequence[int] = ()
     ) -> Snapshot:
         """Return a worker's state before round `state.rounds_completed`, without copying it."""
-        tensors = tensors_by_name(replica, state_tensors(state)) | moments_of(replica)
+        tensors = tensors_by_name(replica, state_tensors(state))
+        tensors |= moments_of(replica) | kept_of(replica)
         document = {
             "state": state_scalars(state),
             "left_out": list(left_out),
@@ -350,7 +352,7 @@ class WorkerCheckpoints(Checkpoints):
         """
         document, saved = self._content(round_index, blank)
         path = self._folder(round_index) / self.file
-        check_model(document.get("model", replica.model), replica.model, str(path))
+        check_model(document.get("model", replica.model), replica.model, str(path), saved)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})  # the saved moments need their room
         targets = tensors_by_name(replica, state_tensors(blank))
@@ -358,6 +360,7 @@ class WorkerCheckpoints(Checkpoints):
         others |= _read_into(path, saved, targets | others)
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
+        replica.kept = below("kept.", others)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
         for later in [r for r in self._found() if r > round_index]:

@@ -39,6 +39,8 @@ def storable(tensor: Tensor) -> Tensor:
     """Return a tensor in a type that the format has: itself, or a copy in complex64 or fp32."""
     if tensor.dtype in DTYPE_NAMES:
         return tensor
+    if tensor.is_quantized:
+        return tensor.dequantize()
     return tensor.to(torch.complex64 if tensor.is_complex() else torch.float32)
 
 

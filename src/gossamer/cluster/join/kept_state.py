@@ -1,0 +1,132 @@
+"""The state of a user's model that the workers do not exchange, and parameters frozen later.
+
+A frozen parameter may be a moving average of the trained ones. From the round in which it first
+changes it is *kept*: saved in checkpoints and given to joiners, by name. It is not averaged, so the
+flat vectors stay as they are, and the workers need not agree on what has changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.site import Site, share_of, whole_of
+from gossamer.comm.manifest import is_sendable
+from gossamer.errors import ConfigError
+from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.training.watch import StateWatch, Watched
+
+_MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
+
+
+class KeptState:
+    """Finds, reads and writes the kept tensors; all processes of a site make the same calls.
+
+    Args:
+        exchanged: see `StateWatch`.
+        warnings: receives messages for the user.
+    """
+
+    def __init__(
+        self, model: nn.Module, site: Site, exchanged: Collection[str], warnings: list[str]
+    ) -> None:
+        self._site = site
+        self._watch = StateWatch(model, exchanged)
+        self._shapes = {name: tuple(own.shape) for name, own in self._tensors().items()}
+        self._kept: set[str] = set()  # membership tests only
+        self._lost_kinds: set[str] = set()  # membership tests only
+        self._warnings = warnings
+
+    @property
+    def numel_max(self) -> int:
+        """The values of the largest tensor that may be kept."""
+        return max((torch.Size(shape).numel() for shape in self._shapes.values()), default=0)
+
+    def _tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that can be kept, as the model has them now."""
+        return {
+            each.name: each.value
+            for each in self._watch.values()
+            if each.kind in ("frozen parameter", "buffer") and isinstance(each.value, Tensor)
+            if unusual_kind(each.value) is None and is_sendable(each.value.dtype)
+        }
+
+    def take(self) -> dict[str, Tensor]:
+        """Look for changes, and return the kept tensors on a site's first process; not copies."""
+        changes = {each.name: each for each in self._watch.changes()}
+        counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
+        changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
+        if not (changes or changed or self._kept):
+            return {}
+        fitting = {n: own for n, own in self._tensors().items() if own.shape == self._shapes.get(n)}
+        self._warn_of_lost([each for name, each in changes.items() if name not in fitting])
+        new = [name for name in changed if name in fitting]
+        if new and not self._kept:
+            self._warnings.append(
+                f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began with "
+                f"infinite values. They are saved in checkpoints and given to joiners, but each "
+                f"worker has its own: to have them averaged, make them buffers with finite values"
+            )
+        self._kept.update(new)
+        kept = {n: whole_of(self._site, own) for n, own in fitting.items() if n in self._kept}
+        return kept if self._site.speaks else {}
+
+    def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
+        for each in changes:
+            if each.kind not in self._lost_kinds:
+                self._lost_kinds.add(each.kind)
+                self._warnings.append(
+                    f"the model's {each} changes, and is neither averaged, saved nor given to "
+                    f"joiners. Unless it is a cache, keep its values in a dense, persistent buffer "
+                    f"that has its shape before `gm.join`"
+                )
+
+    def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:
+        """Write the kept tensors of a checkpoint or a donor to the model.
+
+        Args:
+            shapes: of the tensors, by name, on all processes.
+            wholes: the tensors, on a site's first process.
+
+        Raises `ConfigError` for one that the model has no place for.
+        """
+        owns = self._tensors()
+        for name, shape in shapes.items():
+            own = owns.get(name)
+            if own is None or own.is_meta or list(own.shape) != list(shape):
+                raise ConfigError(
+                    f"the copied state has {name!r} of shape {list(shape)}, and this model has "
+                    f"not; all workers build the same model"
+                )
+            whole = [(wholes[name], (tuple(shape),))] if self._site.speaks else []
+            (values,) = self._site.divide(whole)
+            self._site.write(own, share_of(self._site, shape), values)
+        self._kept.update(shapes)
+
+
+class FrozenCheck:
+    """Finds out if a method keeps moving parameters that were frozen after the run began.
+
+    All tensors are samples of those parameters, [n].
+    """
+
+    def __init__(self) -> None:
+        self._last: Tensor | None = None
+        self._num_moves = 0
+        self._has_told = False
+
+    def trained(self, sample: Tensor) -> None:
+        """Record the values after some steps; if these have changed them, they are not frozen."""
+        if self._last is None or not torch.equal(sample, self._last):
+            self._num_moves = 0
+        self._last = sample
+
+    def exchanged(self, sample: Tensor) -> bool:
+        """Record the values before the next steps, and return True once if they keep moving."""
+        self._num_moves += self._last is not None and not torch.equal(sample, self._last)
+        self._last = sample
+        is_news = self._num_moves > _MOVES_ALLOWED and not self._has_told
+        self._has_told |= is_news
+        return is_news

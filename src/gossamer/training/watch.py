@@ -1,0 +1,132 @@
+"""Finds changes in the state of a model that lies outside the flat vectors.
+
+That is its frozen parameters, the buffers that `BufferLayout` leaves out, and the extra state of
+its modules. Usually they are constant, but a frozen parameter may be a moving average. They are
+compared by checksums, as PyTorch does not count writes through `.data`.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.sharding.crc import crc32
+from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import dense_parts
+from gossamer.utils.tensors import raw_bytes
+
+_CRC_BYTES_MAX = 1 << 20
+
+Kind = Literal["frozen parameter", "buffer", "non-persistent buffer", "extra state"]
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """A value of a model, by its name in the state dict."""
+
+    name: str
+    kind: Kind
+    value: object
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name!r}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Seen:
+    """The marks by which a value is compared with itself later."""
+
+    storage: object  # type, device and sharding: another one means a cast or a move
+    shape: object
+    checksums: object
+
+
+class StateWatch:
+    """Compares a model's state outside the flat vectors with what it was at the last look.
+
+    Args:
+        exchanged: plain names of the parameters and buffers in the flat vectors.
+        all_may_be_caches: see `changes`; by default only non-persistent buffers may.
+    """
+
+    def __init__(
+        self, model: nn.Module, exchanged: Collection[str], *, all_may_be_caches: bool = False
+    ) -> None:
+        self._all_may_be_caches = all_may_be_caches
+        self._model = model
+        self._exchanged = frozenset(exchanged)
+        self._seen = {each.name: _seen(each.value) for each in self.values()}
+        self._num_changes = Counter[str]()
+
+    def values(self) -> Iterator[Watched]:
+        """Yield the watched values as the model has them now; tied ones once."""
+        for raw, parameter in self._model.named_parameters():
+            if (name := plain_name(raw)) not in self._exchanged:
+                yield Watched(name, "frozen parameter", parameter)
+        for raw, buffer in self._model.named_buffers():
+            if (name := plain_name(raw)) not in self._exchanged:
+                path, _, leaf = raw.rpartition(".")
+                is_cache = leaf in self._model.get_submodule(path)._non_persistent_buffers_set
+                yield Watched(name, "non-persistent buffer" if is_cache else "buffer", buffer)
+        for path, module in self._model.named_modules():
+            if type(module).get_extra_state is not nn.Module.get_extra_state:
+                name = plain_name(f"{path}._extra_state".lstrip("."))
+                yield Watched(name, "extra state", module.get_extra_state())
+
+    def changes(self) -> list[Watched]:
+        """Return the values that are new or have changed since the last look.
+
+        A cast or a move is no change. Caches are filled once, or grow: a value that may be one
+        counts when it changes for the second time, and keeps its shape.
+        """
+        found = []
+        for each in self.values():
+            before, now = self._seen.get(each.name), _seen(each.value)
+            self._seen[each.name] = now
+            if before is not None and (before == now or before.storage != now.storage):
+                continue
+            if self._all_may_be_caches or each.kind == "non-persistent buffer":
+                self._num_changes[each.name] += before is not None and before.shape == now.shape
+                if self._num_changes[each.name] < 2:
+                    continue
+            found.append(each)
+        return found
+
+
+def _seen(value: object) -> _Seen:
+    if not isinstance(value, Tensor):
+        return _Seen(None, None, _checksums(value))
+    if nn.parameter.is_lazy(value):
+        return _Seen(None, None, None)
+    shape = None if value.is_nested else tuple(value.shape)
+    storage = (type(value), value.dtype, value.device, getattr(value, "placements", None))
+    return _Seen(storage, shape, _checksums(value))
+
+
+def _checksums(value: object) -> object:
+    """Return a result that differs where tensors or plain values in `value` do."""
+    if isinstance(value, Tensor):
+        return [_checksum(part) for part in dense_parts(value)]
+    if isinstance(value, Mapping):
+        return {key: _checksums(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_checksums(item) for item in value]
+    if isinstance(value, bytes | bytearray):
+        return zlib.crc32(value)
+    return repr(value) if isinstance(value, int | float | str | None) else type(value)
+
+
+def _checksum(dense: Tensor) -> int:
+    """Return a tensor's CRC; of a large one, the sum of its words, which is as fast as reading."""
+    if dense.is_meta or not dense.numel():
+        return 0
+    raw = raw_bytes(dense)
+    if len(raw) <= _CRC_BYTES_MAX or len(raw) % 8 or raw.storage_offset() % 8:
+        return crc32(raw)
+    return int(raw.view(torch.int64).sum())
