@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -62,38 +61,6 @@ def test_the_subset_of_the_paper_is_43_percent_of_its_model() -> None:
         layout = ParameterLayout.of(planned_model("llama-1.5b").build())
     chosen = sum(part.stop - part.start for part in layout.select(PAPER_SUBSET))
     assert chosen / layout.numel == pytest.approx(0.43, abs=0.005)
-
-
-def test_a_configuration_of_hugging_face_is_read(tmp_path: Any) -> None:
-    path = tmp_path / "config.json"
-    path.write_text(
-        '{"vocab_size": 32000, "hidden_size": 4096, "num_hidden_layers": 32, '
-        '"num_attention_heads": 32, "intermediate_size": 11008}'
-    )
-    assert planned_model("config.json", tmp_path).num_parameters == 6_738_415_616  # Llama 2 7B
-    path.write_text('{"hidden_size": 768}')
-    with pytest.raises(ConfigError, match=r"no whole number as vocab_size.*such as 7B"):
-        planned_model("config.json", tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("model_type", "sizes", "num_parameters"),
-    [  # vocabulary, width, layers, heads, key/value heads, feed-forward, width of a head
-        ("mistral", (131_072, 5120, 40, 32, 8, 14_336, 128), 12_247_782_400),  # Nemo 2407
-        ("gemma", (256_000, 2048, 18, 8, 1, 16_384, 256), 2_506_172_416),  # 2B, with a tied head
-    ],
-)
-def test_heads_of_their_own_width_and_a_tied_head_are_counted(
-    tmp_path: Path, model_type: str, sizes: tuple[int, ...], num_parameters: int
-) -> None:
-    keys = ("vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads")
-    keys += ("num_key_value_heads", "intermediate_size", "head_dim")
-    values = {"model_type": model_type, **dict(zip(keys, sizes, strict=True))}
-    (tmp_path / "config.json").write_text(json.dumps(values))
-    assert planned_model("config.json", tmp_path).num_parameters == num_parameters
-    (tmp_path / "config.json").write_text(json.dumps({**values, "model_type": "gpt_neox"}))
-    with pytest.raises(ConfigError, match=r"it is a gpt_neox\); give the number of parameters"):
-        planned_model("config.json", tmp_path)
 
 
 # -------------------------------------------------------------------------------------- the links

@@ -34,7 +34,11 @@ if TYPE_CHECKING:
 
 ParametersOption = Annotated[
     str | None,
-    typer.Option(metavar="P", help="Size of the model, such as 7B, or a Hugging Face config.json."),
+    typer.Option(
+        metavar="P",
+        help="Size of the model, such as 7B, or 30B-A3B with the active parameters of a mixture "
+        "of experts; or a Hugging Face config.json.",
+    ),
 ]
 SiteOption = Annotated[
     list[str] | None,
@@ -390,13 +394,17 @@ def _assumptions(question: Question, *, has_distance: bool) -> str:
     money = ""
     if 0 < len(unpriced) < question.num_sites:
         money = f"; no cost of all sites, as {unpriced[0]} has no price"
+    model = question.model()
+    active = ""
+    if model.num_active < model.num_parameters:
+        active = f" ({format_count(model.num_active)} active)"
     every = question.checkpoint_every
     saved = {0: "no checkpoints", 1: "a checkpoint in each round"}
     distance = ""
     if not has_distance:
         distance = "; no distance: add latency=75ms to --link, or measure with `gossamer probe`"
     return (
-        f"{format_count(question.model().num_parameters)} parameters, "
+        f"{format_count(model.num_parameters)} parameters{active}, "
         f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; payloads "
         f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and "
         f"{saved.get(every, f'a checkpoint every {every} rounds')}{money}{distance}"
@@ -455,6 +463,7 @@ def _as_json(
     return {
         "schema_version": 1,
         "parameters": question.model().num_parameters,
+        "active_parameters": question.model().num_active,
         "tokens": question.tokens,
         "sites": [str(site) for site in question.sites],
         "shares": question.shares(),

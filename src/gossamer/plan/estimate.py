@@ -179,7 +179,7 @@ def estimate(
 
 def alone(question: Question, site: PlannedSite) -> Alone:
     """Return what the same training takes at one of the sites."""
-    work = FLOPS_PER_PARAMETER_AND_TOKEN * question.model().num_parameters * question.tokens
+    work = FLOPS_PER_PARAMETER_AND_TOKEN * question.model().num_active * question.tokens
     time_s = work / site.flops_per_s
     if question.step_time is not None:  # measured, where the GPUs' table would be a guess
         index = question.sites.index(site)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import fields
 from functools import cache
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.plan.counting import Counted, count_with_transformers
 from gossamer.tasks.models.llama import SHAPES, LlamaShape
 from gossamer.training.layout import ParameterLayout
 from gossamer.utils.text_files import find_file, read_json_table
@@ -21,6 +23,7 @@ _VOCABULARY = 32_000
 _WIDTH_PER_LAYER = 128  # of Llama 7B: 32 layers of width 4096
 _HEAD = 128
 _BLOCKS_MAX = 32
+_PARAMETERS_MAX = 1e14
 _SAME_SIZE = 0.01  # "1.5B" is the shape of 1,498,482,688 parameters
 _CONFIG_KEYS = {
     "vocab_size": "vocab_size",
@@ -30,8 +33,9 @@ _CONFIG_KEYS = {
     "num_kv_heads": "num_key_value_heads",
     "ffn_dim": "intermediate_size",
 }
-# The `model_type` of decoders with as many matrices as Llama's, and whether they use the embedding
-# as head where a `config.json` does not say so.
+_ACTIVE = re.compile(r"[- ]A(?=\d)", re.IGNORECASE)  # as in the name Qwen3-30B-A3B
+# Counted also without transformers: the `model_type` of decoders with as many matrices as Llama's,
+# and whether they use the embedding as head where a `config.json` does not say so.
 _LLAMA_KINDS = dict.fromkeys(
     (
         "llama",
@@ -66,13 +70,22 @@ class PlannedModel:
         shape: of the decoder.
         num_parameters: P; about that of the shape, where P was given as a number.
         step_tokens: tokens that a site trains on in an inner step.
+        num_active: parameters that a token passes in a mixture of experts; None: all.
     """
 
     unit = "tokens"
 
-    def __init__(self, shape: LlamaShape, num_parameters: float, step_tokens: int = 1) -> None:
+    def __init__(
+        self,
+        shape: LlamaShape,
+        num_parameters: float,
+        step_tokens: int = 1,
+        *,
+        num_active: float | None = None,
+    ) -> None:
         self.shape = shape
         self.num_parameters = num_parameters
+        self.num_active = num_active or num_parameters
         self.units_per_batch = step_tokens
 
     @property
@@ -128,8 +141,9 @@ def planned_model(given: object, base: Path = Path()) -> PlannedModel:
     """Return the model that `given` stands for.
 
     Args:
-        given: a number of parameters ("7B"), the name of a shape ("llama-1.5b"), a Hugging Face
-            `config.json`, or a table with the fields of `LlamaShape`.
+        given: a number of parameters ("7B"), perhaps with the active ones ("30B-A3B"), the name of
+            a shape ("llama-1.5b"), a Hugging Face `config.json` or its folder, or a table with the
+            fields of `LlamaShape`.
         base: the folder in which files are looked for.
 
     Raises `ConfigError` for anything else.
@@ -139,22 +153,27 @@ def planned_model(given: object, base: Path = Path()) -> PlannedModel:
     text = str(given)
     if text in SHAPES:
         return _of_shape(SHAPES[text])
-    path = find_file(text, base) or base / text
-    if path.is_dir():
-        path /= "config.json"
-    if text.endswith(".json") or path.is_file():
-        return _of_config(path)
+    path = find_file(text, base)
+    if path is not None:
+        return _of_config(path / "config.json" if path.is_dir() else path)
+    if text.lower().endswith(".json"):
+        raise ConfigError(f"parameters: no file {text!r}")
     try:
-        number = parse_count(given)
-    except ValueError:
+        numbers = [parse_count(part) for part in _ACTIVE.split(text, maxsplit=1)]
+    except ValueError as error:
+        got = f"got {given!r} ({nearest(text, SHAPES)})"
+        if text[:1].isdecimal():
+            got = str(error).partition("; ")[2]
         raise ConfigError(
-            f"parameters: a number such as 7B, a config.json or the name of a shape expected; got "
-            f"{given!r} ({nearest(text, SHAPES)})"
+            f"parameters: a number such as 7B, a config.json or the name of a shape expected; {got}"
         ) from None
-    if not 1e6 <= number <= 1e14:
-        raise ConfigError(f"parameters: from 1M to 100T can be planned; got {given!r}")
+    number, active = numbers[0], numbers[-1]
+    if not 1e6 <= active <= number <= _PARAMETERS_MAX:
+        raise ConfigError(
+            f"parameters: from 1M to 100T can be planned, and at most all are active; got {given!r}"
+        )
     known = [shape for shape in SHAPES.values() if abs(count(shape) / number - 1) < _SAME_SIZE]
-    return PlannedModel(known[0] if known else shape_for(number), number)
+    return PlannedModel(known[0] if known else shape_for(number), number, num_active=active)
 
 
 def count(shape: LlamaShape) -> int:
@@ -213,17 +232,51 @@ def _shape_of_table(table: dict[str, Any]) -> LlamaShape:
 
 def _of_config(path: Path) -> PlannedModel:
     """Return the model that a `config.json` of Hugging Face describes."""
-    values = {key: value for key, value in read_json_table(path).items() if value is not None}
+    values = read_json_table(path)
+    try:
+        counted = count_with_transformers(values)
+    except ConfigError as error:
+        if (llama := _of_llama_config(values)) is not None:
+            return llama
+        raise ConfigError(
+            f"parameters: cannot count those of {str(path)!r}: {error}; or give their number, such "
+            f"as 7B, or 30B-A3B with the active ones of a mixture of experts"
+        ) from None
+    if not 0 < counted.total <= _PARAMETERS_MAX:
+        raise ConfigError(
+            f"parameters: {str(path)!r} has {counted.total}; 1 to 100T can be planned"
+        )
+    return PlannedModel(_shape_like(counted), counted.total, num_active=counted.active)
+
+
+def _shape_like(counted: Counted) -> LlamaShape:
+    """Return a decoder with a model's embedding and depth, whose layers hold all the rest."""
+    if counted.text_sizes is not None:
+        vocab_size, dim, num_layers = counted.text_sizes
+        outside = (1 if counted.is_tied else 2) * vocab_size * dim
+        # One key/value head of width 2 leaves the most room for the feed-forward network.
+        ffn_dim = round(((counted.total - outside) / (num_layers * dim) - 2 * (dim + 3)) / 3)
+        if ffn_dim > 0 and dim % 2 == 0:
+            return LlamaShape(
+                vocab_size=vocab_size,
+                dim=dim,
+                num_layers=num_layers,
+                num_heads=dim // 2,
+                num_kv_heads=1,
+                ffn_dim=ffn_dim,
+                tie_embeddings=counted.is_tied,
+            )
+    return shape_for(counted.total)
+
+
+def _of_llama_config(given: dict[str, Any]) -> PlannedModel | None:
+    """Return a dense decoder of Llama's kind, without biases; None for any other configuration."""
+    values = {key: value for key, value in given.items() if value is not None}
     values.setdefault("num_key_value_heads", values.get("num_attention_heads"))
     kind = str(values.get("model_type", "llama"))
     sizes = [*_CONFIG_KEYS.values(), *({"head_dim"} & values.keys())]
-    missing = [key for key in sizes if not isinstance(values.get(key), int)]
-    if missing or kind not in _LLAMA_KINDS:
-        why = f"no whole number as {missing[0]}" if kind in _LLAMA_KINDS else f"it is a {kind}"
-        raise ConfigError(
-            f"parameters: {str(path)!r} does not describe a dense decoder of Llama's kind ({why}); "
-            f"give the number of parameters, such as 7B"
-        )
+    if kind not in _LLAMA_KINDS or not all(isinstance(values.get(key), int) for key in sizes):
+        return None
     tied = values.get("tie_word_embeddings", _LLAMA_KINDS[kind]) is True
     found = {name: values[key] for name, key in _CONFIG_KEYS.items()}
     shape = _shape_of_table({**found, "tie_embeddings": tied})
