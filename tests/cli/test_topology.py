@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -113,6 +114,23 @@ def test_a_line_that_is_no_edge_is_named(gossamer: Gossamer, tmp_path: Path) -> 
         outcome = gossamer("topology", "edges", "--edges", file)
         assert outcome.code == 2 and "line 2 of" in outcome.error_line
         assert f"two worker indices expected, such as '0 3'; got {line!r}" in outcome.error_line
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "source,target\n0,1\n1,2\n",
+        '\ufeffsep=;\r\nLinks of 2026;\r\n;\r\n"From";"To"\r\n"0";"1"\r\n"1";"2"',
+        "node 1\tnode 2\n0.0\t1.0\n1.0\t2.0\n",
+        "(0, 1)\n(1, 2)\n",
+    ],
+)
+def test_edges_are_read_as_programs_save_them(
+    gossamer: Gossamer, tmp_path: Path, text: str
+) -> None:
+    (tmp_path / "graph.csv").write_bytes(text.encode())
+    outcome = gossamer("topology", "edges", "--edges", tmp_path / "graph.csv", "-m", "3", "--json")
+    assert [edge[:2] for edge in json.loads(outcome.out)["edges"]] == [[0, 1], [1, 2]]
 
 
 def test_a_file_without_edges_is_named(gossamer: Gossamer, tmp_path: Path) -> None:

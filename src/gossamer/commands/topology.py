@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -13,7 +14,8 @@ from gossamer.utils.shell import print_note
 
 _MATRIX_SHOWN_MAX = 12  # workers
 # Of CSV files, and the empty attributes that networkx writes after each edge.
-_BETWEEN_INDICES = str.maketrans(dict.fromkeys(',;"{}', " "))
+_BETWEEN_INDICES = str.maketrans(dict.fromkeys(",;|\"'{}()[]", " "))
+_INDEX = re.compile(r"(\d{1,9})(?:\.0*)?(?:e\+00)?")  # pandas and numpy may write floats
 _MOMENTA = (0.0, 0.2, 0.5, 0.7, 0.8, 0.9)
 
 
@@ -110,27 +112,39 @@ def _parameters(name: str, settings: list[str], edges: Path | None) -> dict[str,
 
 
 def _read_edges(path: Path) -> list[list[int]]:
-    """Return pairs of integers, one a line; empty lines and what follows a # are left out."""
+    """Return pairs of integers, one a line.
+
+    Empty lines, what follows a #, and titles and a header before the first pair are left out.
+    """
     from gossamer.utils.text_files import read_text
 
     try:
         lines = read_text(path).split("\n")
     except (OSError, ValueError) as error:
         raise ConfigError(f"--edges: cannot read {str(path)!r}: {error}") from None
-    pairs = []
+    pairs: list[list[int]] = []
     for number, line in enumerate(lines, start=1):
         words = line.partition("#")[0].translate(_BETWEEN_INDICES).split()
-        if not words:
+        indices = [_INDEX.fullmatch(word) for word in words]
+        if not words or (not pairs and _is_heading(words)):
             continue
-        if len(words) != 2 or not all(word.isdecimal() for word in words):
+        if len(words) != 2 or not all(indices):
             raise ConfigError(
                 f"--edges: line {number} of {str(path)!r}: two worker indices expected, such as "
                 f"'0 3'; got {line.strip()!r}"
             )
-        pairs.append([int(word) for word in words])
+        pairs.append([int(index[1]) for index in indices if index])
     if not pairs:
-        raise ConfigError(f"--edges: {str(path)!r} has no edges")
+        raise ConfigError(
+            f"--edges: {str(path)!r} has no edges; each is a line with two worker indices, such "
+            f"as '0 3'"
+        )
     return pairs
+
+
+def _is_heading(words: list[str]) -> bool:
+    """Return whether a line is a title or a header, and not an edge with a mistake."""
+    return words[0][0].isalpha() and not (len(words) == 2 and _INDEX.fullmatch(words[1]))
 
 
 def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]:
