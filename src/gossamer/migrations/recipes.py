@@ -89,14 +89,18 @@ def _with_units(value: Any, keys: tuple[str, ...] = _RATES, read: list[str] | No
         return [_with_units(item, keys, read) for item in value]
     if not isinstance(value, dict):
         return value
-    rates = {
-        key: f"{rate}B/s"
-        for key, rate in value.items()
-        if key in keys and type(rate) in (int, float) and abs(rate) < math.inf
-    }
+    rates = {key: f"{rate}B/s" for key, rate in value.items() if key in keys and _is_number(rate)}
     if read is not None:
         read += (f'{key} = "{rate}"' for key, rate in rates.items())
     return {key: _with_units(item, keys, read) for key, item in value.items()} | rates
+
+
+def _is_number(value: object) -> bool:
+    """Return whether a value is a finite number, which the first release also took in quotes."""
+    try:
+        return math.isfinite(float(str(value)))
+    except ValueError:
+        return False
 
 
 def warn_of_weights(name: str, weights: str) -> None:

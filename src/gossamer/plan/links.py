@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,8 @@ from typing import Any
 from gossamer.errors import ConfigError, nearest
 from gossamer.recipe.loading import read_network
 from gossamer.sim.network.settings import Limit, Network, PairLink, RelayLink, WorkerLink
-from gossamer.utils.units import parse_duration, parse_rate, units_needed
+from gossamer.utils.text_files import find_file
+from gossamer.utils.units import parse_latency, parse_rate, units_needed
 
 Matrix = Sequence[Sequence[float]]
 """A number for each (source, destination); the diagonal is ignored."""
@@ -37,7 +39,7 @@ def network_of(given: object, num_sites: int, base: Path = Path()) -> Network:
         given = given[0]
     if isinstance(given, list | tuple):
         return _of_list(given, num_sites)
-    if isinstance(given, str) and not given.endswith(".toml"):
+    if isinstance(given, str) and not _names_file(given, base):
         return Network(**_link(given))
     table = read_network(given, base)
     if not isinstance(table, dict):
@@ -51,6 +53,13 @@ def network_of(given: object, num_sites: int, base: Path = Path()) -> Network:
         )
     network.validate_for(num_sites)
     return network
+
+
+def _names_file(given: str, base: Path) -> bool:
+    """Return whether a text is the name of a file, and not a link."""
+    if given.lower().endswith(".toml"):
+        return True
+    return bool(given) and "=" not in given and find_file(given, base) is not None
 
 
 def _of_list(given: Sequence[Any], num_sites: int) -> Network:
@@ -81,8 +90,9 @@ def _link(given: object, setting: str = "network") -> dict[str, Any]:
     if isinstance(given, Mapping):
         table = dict(given)
     elif isinstance(given, str) and "=" in given:
-        parts = [part.rpartition("=") for part in given.split(",")]
-        table = {key.strip() or "bandwidth": value.strip() for key, _, value in parts}
+        # A comma between digits belongs to a number.
+        parts = [part.rpartition("=") for part in re.split(r"(?<!\d),|,(?!\d)", given)]
+        table = {key.strip().lower() or "bandwidth": value.strip() for key, _, value in parts}
         if len(table) < len(parts):
             raise ConfigError(f"{setting}: {given!r} has two values for one key; give each once")
     values = {}
@@ -106,7 +116,8 @@ def _rate(given: object, setting: str = "network") -> float:
             return parse_rate(given)
     except ValueError as error:
         other = "a file that ends in .toml" if setting == "network" else "a site's name or index"
-        raise ConfigError(f"{setting}: {error}, or {other}") from None
+        is_rate = str(given).lstrip()[:1].isdecimal()
+        raise ConfigError(f"{setting}: {error}{'' if is_rate else f', or {other}'}") from None
 
 
 def _latency(given: object, setting: str) -> float:
@@ -114,7 +125,7 @@ def _latency(given: object, setting: str) -> float:
         raise ConfigError(f"{setting}: latency {given} needs a unit, such as {given}ms")
     try:
         with units_needed():
-            return parse_duration(given)
+            return parse_latency(given)
     except ValueError as error:
         raise ConfigError(f"{setting}: latency: {error}") from None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -11,7 +10,8 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.errors import ConfigError, nearest
-from gossamer.plan.hardware import GPUS, Gpu
+from gossamer.migrations.notices import tell
+from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
     PROBED,
     changed,
@@ -31,7 +31,7 @@ from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
 FLOPS_PER_PARAMETER_AND_TOKEN = 6.0  # a forward and a backward pass
-_GPUS = re.compile(r"(?:([1-9]\d{0,6})x)?([A-Za-z][\w.-]*)")
+_UNITLESS_MAX = 1e6  # no GPU has so few bytes or operations per second
 
 
 class PlannedSite(Settings):
@@ -67,18 +67,21 @@ class PlannedSite(Settings):
         if name not in GPUS and (self.flops is None or self.memory is None):
             raise ValueError(
                 f"gpus: {name!r} is not in the table; give its flops and memory, or one that is "
-                f"there ({nearest(name, GPUS)})"
+                f"there ({nearest(name.upper(), GPUS)})"
             )
+        for key, value, unit in (("flops", self.flops, "TFLOPS"), ("memory", self.memory, "GB")):
+            if value is not None and value < _UNITLESS_MAX:
+                tell(
+                    f"{key} = {value:g} is far too little for a GPU; if it lacks its unit, write "
+                    f'"{value:g}{unit}"'
+                )
         return self
 
     def _parts(self) -> tuple[int, str]:
-        match = _GPUS.fullmatch(self.gpus)
-        if match is None:
-            raise ValueError(
-                f"gpus: a number and a name such as 8xH100 expected; got {self.gpus!r}"
-            )
-        known = {name.lower(): name for name in GPUS}
-        return int(match[1] or 1), known.get(match[2].lower(), match[2])
+        try:
+            return parse_gpus(self.gpus)
+        except ValueError as error:
+            raise ValueError(f"gpus: {error}") from None
 
     @property
     def num_gpus(self) -> int:
@@ -257,7 +260,7 @@ class Question(Settings):
 
     def _computed_step_time(self) -> float:
         """Return the seconds of an inner step at the fastest site, from its GPUs."""
-        work = FLOPS_PER_PARAMETER_AND_TOKEN * self.model().num_parameters * self.step_tokens
+        work = FLOPS_PER_PARAMETER_AND_TOKEN * self.model().num_active * self.step_tokens
         return work / self.num_sites / max(self._step_speeds())
 
     def timing(self) -> Timing:

@@ -12,6 +12,7 @@ from gossamer.utils.units import (
     format_count,
     parse_count,
     parse_duration,
+    parse_latency,
     parse_rate,
     units_needed,
     write_duration,
@@ -30,7 +31,7 @@ def _write_rate(bytes_per_s: float) -> str:
 
 _KINDS = {
     "network.bandwidth": (parse_rate, _write_rate),
-    "network.latency": (parse_duration, write_duration),
+    "network.latency": (parse_latency, write_duration),
     "failure_time": (parse_duration, write_duration),
     "step_time": (parse_duration, write_duration),
     "inner_steps": (parse_count, format_count),
@@ -51,6 +52,7 @@ def parse_sweep(text: str) -> tuple[str, list[float], list[str]]:
             f"--sweep {text!r}: KEY=LOW..HIGH expected, such as "
             f"network.bandwidth=50Mbit/s..10Gbit/s, or KEY=A,B,C"
         )
+    key = key.strip()
     if key not in _KINDS:
         raise ConfigError(f"--sweep {key!r}: cannot be swept; {nearest(key, _KINDS)}")
     parse, write = _KINDS[key]

@@ -36,7 +36,7 @@ from gossamer.training.settings import Training, with_own_steps
 from gossamer.utils.class_loading import located, reference_to
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
 from gossamer.utils.text_files import find_file, parse_toml, read_text
-from gossamer.utils.units import WITH_UNITS
+from gossamer.utils.units import WITH_UNITS, units_needed
 
 S = TypeVar("S", bound=Settings)
 
@@ -230,11 +230,12 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
             'the recipe has no [method]; add one, such as [method] with name = "diloco" '
             f"(allowed: {', '.join([*METHODS, *PRESETS])})"
         )
-    sections: dict[str, Any] = {
-        name: _section(kind, _table(values[name], name), name)
-        for name, kind in _SECTIONS.items()
-        if name in values
-    }
+    with units_needed():
+        sections: dict[str, Any] = {
+            name: _section(kind, _table(values[name], name), name)
+            for name, kind in _SECTIONS.items()
+            if name in values
+        }
     task = sections["task"] = parse_task(values.get("task", {})).located(base)
     try:
         sections["method"] = parse_method(values["method"])

@@ -33,7 +33,8 @@ def find_file(given: str | Path, base: Path) -> Path | None:
     """
     path = os.path.expanduser(given)  # noqa: PTH111  # Path's own fails for an unknown user
     candidates = (folder / path for folder in (base, Path.cwd()))
-    return next((candidate.resolve() for candidate in candidates if candidate.exists()), None)
+    # Path's own `exists` fails for a name that is too long.
+    return next((found.resolve() for found in filter(os.path.exists, candidates)), None)
 
 
 def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:

@@ -1,7 +1,9 @@
-"""Sizes, rates and durations as people write them: "100Mbit/s", "1.5B", "30 ms".
+"""Sizes, rates and durations as people write them: "100Mbit/s", "1.5B", "30 ms", "1h30m".
 
 Plain numbers are taken in the base unit: seconds, bytes per second, parameters. The planner
-needs a rate with its unit, as `--link 100` could mean anything.
+needs a rate with its unit, as `--link 100` could mean anything. Letter case counts only where it
+tells bits from bytes. Each parser returns a finite number or raises `ValueError` with one line,
+which gives both readings of a value that has two.
 """
 
 from __future__ import annotations
@@ -9,45 +11,59 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+import reprlib
+import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer, SerializationInfo
 
-_NUMBER = re.compile(r"^\s*([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)\s*([A-Za-z/%]*)\s*$")
+from gossamer.migrations.notices import tell
+
+_LENGTH_MAX = 100  # characters of a quantity
+_TYPOGRAPHY = str.maketrans(
+    {
+        "\N{MINUS SIGN}": "-",
+        "\N{MICRO SIGN}": "u",
+        "\N{GREEK SMALL LETTER MU}": "u",
+        "\N{RIGHT SINGLE QUOTATION MARK}": "'",
+    }
+)
+# A number with all that may separate its digits, and its unit.
+_TERM = r"((?:\d+(?:[.,_' ]\d+)*\.?|\.\d+)(?:[eE][+-]?\d+)?) ?((?:[A-Za-z][A-Za-z/ ]*)?)"
+_PLAIN = re.compile(r"(\d+(_\d+)*\.?\d*|\.\d+)([eE].*)?")
+_GROUPED = re.compile(r"[1-9]\d{0,2}([,' ])\d{3}(\1\d{3})*(\.\d*)?")
+_CLOCK = re.compile(r"(\d+):([0-5]\d)(?::([0-5]\d))?")
 
 _DURATIONS = {
-    "": 1.0,
-    "ns": 1e-9,
-    "us": 1e-6,
-    "ms": 1e-3,
-    "s": 1.0,
-    "min": 60.0,
-    "h": 3600.0,
-    "d": 86400.0,
-    "w": 604800.0,
-}
-_DECIMAL = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15}
-_BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
-_RATES = {f"{p}bit/s": f / 8 for p, f in _DECIMAL.items()}
-_RATES |= {f"{p}bps": f / 8 for p, f in _DECIMAL.items()}
-_RATES |= {f"{p}B/s": f for p, f in (_DECIMAL | _BINARY).items()}
-_SIZES = {f"{p}B": f for p, f in (_DECIMAL | _BINARY).items()} | {"": 1.0}
+    name: seconds
+    for seconds, names in (
+        (1e-9, "ns nsec nanosecond nanoseconds"),
+        (1e-6, "us usec microsecond microseconds"),
+        (1e-3, "ms msec msecs millis millisecond milliseconds"),
+        (1.0, "s sec secs second seconds"),
+        (60.0, "m min mins minute minutes"),
+        (3600.0, "h hr hrs hour hours"),
+        (86400.0, "d day days"),
+        (604800.0, "w wk week weeks"),
+        (365 * 86400.0, "y yr yrs year years"),
+    )
+    for name in names.split()
+} | {"": 1.0}
 _DURATION_MAX_S = 1e12  # 30 thousand years: its nanoseconds can still be counted
-_COUNTS = {
-    "": 1.0,
-    "k": 1e3,
-    "K": 1e3,
-    "m": 1e6,
-    "M": 1e6,
-    "G": 1e9,
-    "b": 1e9,
-    "B": 1e9,
-    "t": 1e12,
-    "T": 1e12,
-}
+_LATENCY_DOUBTED_S = 0.5  # more than by way of a geostationary satellite
 
+_DECIMAL = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "p": 1e15, "e": 1e18}
+_PREFIXES = _DECIMAL | {"kilo": 1e3, "mega": 1e6, "giga": 1e9, "tera": 1e12, "peta": 1e15}
+_PREFIXES |= {"ki": 2.0**10, "mi": 2.0**20, "gi": 2.0**30, "ti": 2.0**40}
+_PREFIX = "|".join(_PREFIXES)
+_RATE_UNIT = re.compile(
+    rf"({_PREFIX}) ?(bits?|bytes?|b|)(ps|(?: ?/ ?| per )s(?:ec|econd)?|)", re.IGNORECASE
+)
+_COUNTS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "b": 1e9, "t": 1e12, "p": 1e15}
+_COUNTS |= {"thousand": 1e3, "million": 1e6, "bn": 1e9, "billion": 1e9, "trillion": 1e12}
 
 _needs_units: ContextVar[bool] = ContextVar("needs_units", default=False)
 
@@ -62,46 +78,181 @@ def units_needed() -> Iterator[None]:
         _needs_units.reset(token)
 
 
-def _parse(value: object, units: dict[str, float], what: str, example: str) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float | str):
-        raise ValueError(f"{what} expected, such as {example}; got {value!r}")
-    if isinstance(value, str):
-        match = _NUMBER.match(value)
-        if match is None or match.group(2) not in units:
-            known = ", ".join(u for u in units if u)
-            raise ValueError(f"{what} expected, such as {example}; got {value!r} (units: {known})")
-        value = float(match.group(1)) * units[match.group(2)]
-    if math.isnan(value):
-        raise ValueError(f"{what} expected, such as {example}; got NaN")
-    return float(value)
+class _UnreadableError(ValueError):
+    """A quantity cannot be read; the message, if there is one, says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Quantity:
+    """A kind of quantity.
+
+    Args:
+        expected: how its errors begin.
+        units: the main ones, for errors.
+        read: returns the value of a text without a sign; raises `_UnreadableError`.
+    """
+
+    expected: str
+    units: str
+    read: Callable[[str], float]
+
+    def parse(self, value: object) -> float:
+        """Return the value in the base unit. Raises `ValueError`."""
+        try:
+            number = self._number(value)
+            if abs(number) > sys.float_info.max:
+                raise _UnreadableError("not a finite number")
+        except _UnreadableError as error:
+            why = str(error) or f"units: {self.units}"
+            raise ValueError(f"{self.expected}; got {reprlib.repr(value)} ({why})") from None
+        if math.isnan(number):
+            raise ValueError(f"{self.expected}; got NaN")
+        return float(number)
+
+    def _number(self, value: object) -> float:
+        if isinstance(value, int | float) and not isinstance(value, bool):
+            return value
+        if not isinstance(value, str) or len(value) > _LENGTH_MAX:
+            raise _UnreadableError
+        text = " ".join(value.translate(_TYPOGRAPHY).split())
+        return -self.read(text[1:]) if text.startswith("-") else self.read(text.removeprefix("+"))
+
+
+def _term(text: str) -> tuple[float, str]:
+    """Return the number and the unit of "1,000 Mbit/s"."""
+    match = re.fullmatch(_TERM, text)
+    if match is None:
+        raise _UnreadableError
+    digits, unit = match.groups()
+    if _PLAIN.fullmatch(digits):
+        return float(digits), unit
+    whole, _, rest = digits.partition(",")
+    if whole.isdecimal() and rest.isdecimal():
+        if not _GROUPED.fullmatch(digits):
+            raise _UnreadableError(
+                f"a comma separates thousands or values; for a fraction write {whole}.{rest}"
+            )
+        if rest != "000":
+            raise _UnreadableError(
+                f"ambiguous: the comma may be a decimal point; write {whole}{rest} or "
+                f"{whole}.{rest}"
+            )
+    if not _GROUPED.fullmatch(digits):
+        raise _UnreadableError("write the number as in 1234.5 or 1,234.5")
+    return float(re.sub("[,' ]", "", digits)), unit
+
+
+def _scaled_term(text: str, factors: dict[str, float], ending: str) -> float:
+    """Return a number times the factor of its unit, which may have an `ending` without meaning."""
+    number, unit = _term(text)
+    name = re.sub(f" ?({ending})$", "", unit.lower())
+    if name not in factors:
+        raise _UnreadableError
+    return number * factors[name]
+
+
+def _read_duration(text: str) -> float:
+    if clock := _CLOCK.fullmatch(text):
+        first, second, third = clock.groups()
+        if third is None:
+            raise _UnreadableError(f"ambiguous: write {first}h{second}min or {first}min{second}s")
+        return 3600.0 * int(first) + 60 * int(second) + int(third)
+    # A term ends with its unit, which the "e" of "1e3" is not.
+    terms = re.split(r"(?<=[A-Za-z])(?<![\d.][eE]),?(?: and)? ?(?=\d)", text)
+    seconds = 0.0
+    larger = math.inf
+    for number, unit in map(_term, terms):
+        if unit == "M":
+            raise _UnreadableError("ambiguous: M may be minutes or months; write min, or days as d")
+        if unit.lower() not in _DURATIONS:
+            raise _UnreadableError
+        size = _DURATIONS[unit.lower()]
+        if size >= larger or (not unit and len(terms) > 1):
+            raise _UnreadableError("each part needs a unit, the largest first, as in 1h30min")
+        seconds += number * size
+        larger = size
+    return seconds
+
+
+def _read_rate(text: str) -> float:
+    number, unit = _term(text)
+    match = _RATE_UNIT.fullmatch("Gbit" if unit.lower() in ("gbe", "gige") else unit)
+    if match is None or not any(match.groups()[:2]):
+        raise _UnreadableError
+    prefix, what, per_second = match.groups()
+    letter = prefix[:1].upper() + ("i" if prefix[1:].lower() == "i" else "")
+    both = f"write {letter}bit/s for bits or {letter}B/s for bytes, which is 8 times as much"
+    is_bits = what == "b" or what.lower().startswith("bit")
+    if not per_second and what and not what.lower().startswith("bit"):  # lines are sold as "1 Gbit"
+        raise _UnreadableError(f"that is a size; {both}")
+    # The case of a lone B says nothing where all letters have the same, but "mbps" is always bits.
+    is_lower = what == "b" and prefix not in ("", "k") and unit.islower() and per_second != "ps"
+    if not what or is_lower or (what == "B" and unit.isupper()):
+        raise _UnreadableError(f"ambiguous: {both}")
+    return number * (_PREFIXES[prefix.lower()] / (8 if is_bits else 1))
+
+
+_DURATION = _Quantity(
+    'a duration expected, such as "30ms"', "ns, us, ms, s, min, h, d, w, y", _read_duration
+)
+_RATE = _Quantity(
+    'a data rate expected, such as "100Mbit/s"', "bit/s, bps or B/s, with k, M, G or T", _read_rate
+)
+_SIZE = _Quantity(
+    'a size expected, such as "64MB"',
+    "B, with k, M, G, T or Ki, Mi, Gi, Ti",
+    lambda text: _scaled_term(text, _PREFIXES, "b|bytes?"),
+)
+_COUNT = _Quantity(
+    'a count expected, such as "1.5B"',
+    "k, M, B, T",
+    lambda text: _scaled_term(text, _COUNTS, "tokens|samples|params|parameters|flops|flop/s"),
+)
 
 
 def parse_duration(value: object) -> float:
-    """Return seconds from "2.355s", "30 ms", "1.5h" or a number of seconds."""
-    seconds = _parse(value, _DURATIONS, "a duration", '"30ms"')
+    """Return seconds from "2.355s", "30 ms", "10 minutes", "1h30m" or a number of seconds."""
+    seconds = _DURATION.parse(value)
     if abs(seconds) > _DURATION_MAX_S:
-        raise ValueError(f"at most {_DURATION_MAX_S:g} s expected; got {value!r}")
+        raise ValueError(f"at most {_DURATION_MAX_S:g} s expected; got {reprlib.repr(value)}")
+    return seconds
+
+
+def parse_latency(value: object) -> float:
+    """Return seconds as `parse_duration` does, and warn of a number that looks like milliseconds.
+
+    Settings that are copied pass here again, as floats, so a float is doubted only within
+    `units_needed`.
+    """
+    seconds = parse_duration(value)
+    last = str(value).strip()[-1]
+    if last == "m":
+        raise ValueError(f"{value!r} is ambiguous as a latency; write ms, or min for minutes")
+    is_typed = _needs_units.get() or not isinstance(value, float)
+    if is_typed and not last.isalpha() and seconds >= _LATENCY_DOUBTED_S:
+        tell(
+            f"latency = {seconds:g} has no unit, and is read as {seconds:g} seconds; write "
+            f'"{seconds:g}ms" for milliseconds, or "{seconds:g}s"'
+        )
     return seconds
 
 
 def parse_rate(value: object) -> float:
-    """Return bytes per second from "100Mbit/s", "12.5 MB/s" or a number of bytes per second."""
-    is_bare = (
-        isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
-    )
-    if is_bare and _needs_units.get():
+    """Return bytes per second from "100Mbit/s", "1Gb/s", "12.5 MB/s" or a number of them."""
+    rate = _RATE.parse(value)
+    if not isinstance(value, str) and _needs_units.get():
         raise ValueError(f'a data rate with its unit expected, such as "100Mbit/s"; got {value}')
-    return _parse(value, _RATES, "a data rate", '"100Mbit/s"')
+    return rate
 
 
 def parse_size(value: object) -> float:
-    """Return bytes from "64MB", "1 GiB" or a number of bytes."""
-    return _parse(value, _SIZES, "a size", '"64MB"')
+    """Return bytes from "64MB", "1 GiB", "80g" or a number of bytes."""
+    return _SIZE.parse(value)
 
 
 def parse_count(value: object) -> float:
-    """Return a count from "1.5B" (1.5e9), "300k" or a number."""
-    return _parse(value, _COUNTS, "a count", '"1.5B"')
+    """Return a count from "1.5B" (1.5e9), "300k", "2 trillion", "1,000,000" or a number."""
+    return _COUNT.parse(value)
 
 
 def write_duration(seconds: float) -> str:
@@ -111,7 +262,7 @@ def write_duration(seconds: float) -> str:
 
 def write_rate(bytes_per_s: float) -> str:
     """Return "100Mbit/s": text that `parse_rate` reads as exactly `bytes_per_s`."""
-    units = {f"{prefix}bit/s": _RATES[f"{prefix}bit/s"] for prefix in ("T", "G", "M", "k", "")}
+    units = {f"{prefix}bit/s": _DECIMAL[prefix.lower()] / 8 for prefix in ("T", "G", "M", "k", "")}
     return _exact(bytes_per_s, units, "B/s", parse_rate)
 
 
@@ -143,7 +294,9 @@ def _written(write: Callable[[float], str]) -> PlainSerializer:
 WITH_UNITS = {"units": True}
 """The context of `model_dump` for files that people read."""
 
-Duration = Annotated[float, BeforeValidator(parse_duration), _written(write_duration)]
+_WRITTEN_DURATION = _written(write_duration)
+Duration = Annotated[float, BeforeValidator(parse_duration), _WRITTEN_DURATION]
+Latency = Annotated[float, BeforeValidator(parse_latency), _WRITTEN_DURATION]
 Rate = Annotated[float, BeforeValidator(parse_rate), _written(write_rate)]
 Size = Annotated[float, BeforeValidator(parse_size)]
 Count = Annotated[float, BeforeValidator(parse_count)]

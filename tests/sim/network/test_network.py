@@ -728,7 +728,7 @@ def test_corruption_is_drawn_per_transfer() -> None:
         ({"bandwidth": "-1Mbit/s"}, "bandwidth: input should be greater than or equal to 0.125"),
         ({"upload": "0.5bit/s"}, "upload: input should be greater than or equal to 0.125"),
         ({"latency": 1e300}, "latency: at most 1e+12 s expected; got 1e+300"),
-        ({"bandwidth": math.inf}, "bandwidth: input should be a finite number"),
+        ({"bandwidth": math.inf}, "not a finite number"),
         ({"bandwidth": "fast"}, "bandwidth: a data rate expected"),
         ({"latency": "-1ms"}, "latency: input should be greater than or equal to 0"),
         ({"keepalive": 0}, "keepalive: input should be greater than 0"),

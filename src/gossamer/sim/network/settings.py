@@ -11,7 +11,7 @@ from pydantic import Field, NonNegativeInt, model_validator
 from gossamer.errors import ConfigError
 from gossamer.membership.spec import KEEPALIVE_S
 from gossamer.settings import Settings
-from gossamer.utils.units import Duration, Rate
+from gossamer.utils.units import Duration, Latency, Rate
 
 _BANDWIDTH_MIN = 0.125  # bytes per second; below, shares of it would be rounded to nothing
 BANDWIDTH_MAX = 1e12  # keeps rates within 64 bits
@@ -33,7 +33,7 @@ class WorkerLink(Settings):
     download: Rate | None = _rate_field(
         "rate at which the worker receives; left out: its `bandwidth`"
     )
-    latency: Duration | None = Field(
+    latency: Latency | None = Field(
         default=None,
         ge=0,
         description="one-way latency; between two workers the larger one applies; left out: "
@@ -53,7 +53,7 @@ class PairLink(Settings):
     bandwidth: Rate | None = _rate_field(
         "rate of this path; the links of both workers limit it, too; left out: no other limit"
     )
-    latency: Duration | None = Field(
+    latency: Latency | None = Field(
         default=None,
         ge=0,
         description="one-way latency of this path; left out: that of the workers' links",
@@ -102,7 +102,7 @@ class RelayLink(Settings):
     download: Rate | None = _rate_field(
         "rate at which the relay receives; left out: its `bandwidth`"
     )
-    latency: Duration | None = Field(
+    latency: Latency | None = Field(
         default=None,
         ge=0,
         description="one-way latency; between it and a worker the larger one applies; left out: "
@@ -135,7 +135,7 @@ class Network(Settings):
     )
     upload: Rate | None = _rate_field("rate at which each worker sends; left out: `bandwidth`")
     download: Rate | None = _rate_field("rate at which each worker receives; left out: `bandwidth`")
-    latency: Duration = Field(default=0.0, ge=0, description="one-way latency between two workers")
+    latency: Latency = Field(default=0.0, ge=0, description="one-way latency between two workers")
     workers: tuple[WorkerLink, ...] = Field(
         default=(), description="links of single workers that differ from the rest"
     )
