@@ -55,7 +55,7 @@ from gossamer.commands.help import (
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.experiments.pool import share_cores
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.urls import scrubbed
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ def _notes(error: BaseException) -> list[str]:
 def _print_error(line: str, code: int) -> int:
     for argument in sys.argv[1:]:  # errors quote what was given, also a URL where none belongs
         line = scrubbed(line, argument)
-    sys.stderr.write(line + "\n")
+    print_note(line)
     return code
 
 
@@ -251,6 +251,8 @@ def _repair_streams() -> None:
             stream = io.TextIOWrapper(
                 io.BufferedWriter(raw), stream.encoding, stream.errors, line_buffering=True
             )
+        if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":
+            stream.reconfigure(errors="backslashreplace")  # for names that its encoding lacks
         setattr(sys, name, stream)
 
 

@@ -12,7 +12,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, complete_from, print_json
 from gossamer.errors import ConfigError, nearest
-from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.shell import gossamer_command, print_note, printable
 
 _DATA = Path(__file__).parents[1] / "data"
 EXAMPLES = "examples"  # the programs that the documentation speaks of
@@ -116,7 +116,7 @@ def _recipe_text(kind: Kind, stem: str, program: Path | None) -> str:
         f"    gossamer {shlex.join([kind.command, stem])}",
         "    gossamer recipes --reference    # every key that a recipe can have",
     ]
-    return "".join(f"# {line}".rstrip() + "\n" for line in lines) + f"\n{text}"
+    return "".join(printable(f"# {line}").rstrip() + "\n" for line in lines) + f"\n{text}"
 
 
 def _example_files() -> dict[Path, str]:

@@ -29,7 +29,7 @@ from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.files import refuse_url
-from gossamer.utils.shell import gossamer_command, needs_extra, print_note
+from gossamer.utils.shell import gossamer_command, needs_extra, print_note, printable
 from gossamer.utils.signals import signals_call
 
 if TYPE_CHECKING:
@@ -496,7 +496,16 @@ def print_event(
 
 def log_with_times() -> None:
     """Begin logged lines with the time, as events do: a run may take weeks."""
-    logging.basicConfig(format="%(asctime)s %(message)s", datefmt=LOG_TIME)
+    handler = logging.StreamHandler()
+    handler.setFormatter(_PrintableFormatter("%(asctime)s %(message)s", LOG_TIME))
+    logging.basicConfig(handlers=[handler])
+
+
+class _PrintableFormatter(logging.Formatter):
+    """A formatter that escapes the control characters of paths and names."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return printable(super().format(record), keep="\n\t")
 
 
 # ---------------------------------------------------------------------------------------- helpers

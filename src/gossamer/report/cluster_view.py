@@ -13,6 +13,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.utils.shell import printable
+from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_bytes, format_duration, format_workers
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
@@ -28,7 +30,7 @@ class ClusterView:
     """
 
     def __init__(self, title: str, console: Console | None = None) -> None:
-        self.console = console or Console(stderr=True, highlight=False)
+        self.console = console or PlainConsole(stderr=True)
         self.title = title
         self._live: Live | None = None
 
@@ -67,6 +69,10 @@ class ClusterView:
         """Print a line that stays above the table."""
         self.console.print(line, markup=False, highlight=False, soft_wrap=True)
 
+    def forward(self, line: str) -> None:
+        """Print a line of the user's program above the table, with its own colours."""
+        self.console.print(Text(line), soft_wrap=True)
+
     def render(self, status: Status, states: Mapping[int, str], time_s: float) -> RenderableType:
         """Return the title, the progress, and a row for each worker."""
         workers = {row["worker"]: row for row in status["workers"]}
@@ -75,10 +81,12 @@ class ClusterView:
         head = Table.grid(padding=(0, 2))
         bar = ProgressBar(total=total, completed=done, width=24)
         left = f", about {format_duration(time_s / done * (total - done))} left" if done else ""
-        head.add_row(Text(self.title, style="bold"), bar, f"{done} of {total} rounds{left}")
+        head.add_row(
+            Text(printable(self.title), style="bold"), bar, f"{done} of {total} rounds{left}"
+        )
         parts: list[RenderableType] = [head]
         if status["note"]:
-            parts.append(Text(status["note"], style="yellow"))
+            parts.append(Text(printable(status["note"]), style="yellow"))
         return Group(*parts, worker_table(status, states))
 
 

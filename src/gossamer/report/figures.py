@@ -32,7 +32,7 @@ from gossamer.report.records import (
     Record,
     by_seeds,
 )
-from gossamer.report.tables import BYTE_UNITS, TIME_UNITS, Unit, unit_for
+from gossamer.report.tables import BYTE_UNITS, TIME_UNITS, Unit, literal, unit_for
 
 if TYPE_CHECKING:
     from bokeh.models import ColumnDataSource
@@ -76,7 +76,7 @@ def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
     time = over_time(record.is_real for record in records)
     axes = {
         "time": Axis("time_s", time.label, time.units),
-        unit: Axis("samples", f"{unit} trained{{}}", _COUNT_UNITS),
+        unit: Axis("samples", literal(unit) + " trained{}", _COUNT_UNITS),
         "bytes": Axis("bytes_sent", "sent by each worker ({})", BYTE_UNITS),
     }
     return {title: _loss_plot(records, title, axis) for title, axis in axes.items()}
@@ -119,9 +119,10 @@ def _draw_losses(
     Args:
         reach: where the axis ends at first, as curves beyond that would press the others together.
     """
-    from bokeh.models import HoverTool, Range1d
+    from bokeh.models import HoverTool, PlainText, Range1d
 
-    plot = _figure(x_axis_label=label, y_axis_label="loss (lower is better)", frame_height=200)
+    plot = _figure(y_axis_label="loss (lower is better)", frame_height=200)
+    plot.xaxis.axis_label = PlainText(label)  # Bokeh looks for TeX in a string
     measured: list[DataRenderer] = []
     for (name, group), colour in zip(groups.items(), itertools.cycle(COLOURS)):
         shown = f"{name} ({len(group)} seeds, mean and range)" if len(group) > 1 else name
@@ -207,7 +208,9 @@ def timeline_plot(record: Record, name: str) -> Plot:
                 name=activity,
             )
         plot.add_tools(
-            HoverTool(tooltips=[("worker @worker", "$name"), ("for", "@seconds{0.00} s")])
+            HoverTool(
+                tooltips=[("worker", "@worker"), ("is", "$name"), ("for", "@seconds{0.00} s")]
+            )
         )
         plot.yaxis.ticker = workers
         plot.y_range = Range1d(start=max(workers, default=0) + 0.6, end=-0.6)  # the first is on top
@@ -248,7 +251,7 @@ def exchange_plot(record: Record, name: str) -> Plot:
             fill_alpha="share",
             line_alpha=0.4,
         )
-        plot.add_tools(HoverTool(tooltips=[("@sender to @receiver", "in @rounds rounds")]))
+        plot.add_tools(HoverTool(tooltips=[("", "@sender to @receiver in @rounds rounds")]))
         plot.xaxis.ticker = plot.yaxis.ticker = ticks
         plot.y_range = Range1d(start=ticks[-1] + 0.6 if ticks else 1, end=-0.6)
         return plot
@@ -343,7 +346,9 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
         plot.hbar_stack(
             kinds, y="run", height=0.7, source=sources["bytes"], color=colours, legend_label=kinds
         )
-        plot.add_tools(HoverTool(tooltips=[("@run", "$name"), (unit.name, "@$name{0,0.000}")]))
+        plot.add_tools(
+            HoverTool(tooltips=[("", "@run"), ("kind", "$name"), (unit.name, "@$name{0,0.000}")])
+        )
         _place_legend(plot)
         return plot
 

@@ -25,7 +25,7 @@ from gossamer.report.pair_rates import rate_table
 from gossamer.report.records import Record, differing_settings, pairs_by_run, table_rows
 from gossamer.report.tables import remarks, table_cells
 from gossamer.utils.files import to_json
-from gossamer.utils.shell import needs_extra
+from gossamer.utils.shell import needs_extra, printable
 from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
@@ -89,7 +89,7 @@ class Page:
         script = "\n".join(Resources(mode="inline", components=["bokeh"]).js_raw)
         return _rendered(
             "report.html",
-            title=self.title,
+            title=printable(self.title),
             live=self.live,
             results=Markup(self._results()),
             losses=self._losses,
@@ -99,7 +99,7 @@ class Page:
             labels=[record.label for record in self.records],
             differing=differing_settings(self.records),
             settings=self.records[0].settings,
-            items=Markup(json.dumps(about).replace("</", "<\\/")),
+            items=Markup(json.dumps(about).replace("<", "\\u003c")),  # "<!--" counts, too
             style=Markup(_text("report.css")),
             bokeh=Markup(script.replace("</script", "<\\/script")),
             script=Markup(_text("report.js")),

@@ -27,6 +27,9 @@ INK = "#80858c"
 STYLE: dict[Any, Any] = {
     "svg.hashsalt": "gossamer",  # the same picture is the same file
     "svg.fonttype": "none",  # text stays text: a tenth of the size
+    "text.parse_math": False,  # a label with two $ is no formula
+    "text.usetex": False,
+    "axes.formatter.use_mathtext": False,
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,

@@ -22,6 +22,8 @@ from rich.progress import (
 )
 from rich.table import Column
 
+from gossamer.utils.shell import printable
+from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_duration
 
 QUIET_S = 2.0  # shorter work shows no progress
@@ -40,7 +42,7 @@ class Display:
     """
 
     def __init__(self, num_runs: int, console: Console | None = None) -> None:
-        self.console = console or Console(stderr=True)
+        self.console = console or PlainConsole(stderr=True)
         self._num_runs = num_runs
         self._runs: list[RunProgress] = []
         self._begun = self._last_line = time.monotonic()
@@ -103,7 +105,9 @@ class Display:
                 self._overall = self._bars.add_task("all runs", total=self._num_runs, info="")
             self._bars.start()
         if run.bar is None:
-            run.bar = self._bars.add_task(run.label, total=run.total_steps or None, info="")
+            run.bar = self._bars.add_task(
+                printable(run.label), total=run.total_steps or None, info=""
+            )
         self._bars.update(
             run.bar, completed=run.steps, total=run.total_steps or None, info=run.info()
         )

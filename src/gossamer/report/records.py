@@ -19,6 +19,7 @@ from gossamer.report.pair_rates import Pair, pairs_of_events
 from gossamer.report.run_folder import RunFolder
 from gossamer.report.worker_folders import syncer_rates, worker_folders, worker_row, worker_settings
 from gossamer.utils.checkpoint_folders import is_locked
+from gossamer.utils.shell import printable
 
 Event = Mapping[str, Any]
 
@@ -215,7 +216,7 @@ def read_records(folders: Sequence[Path]) -> list[Record]:
     for path, record in found.items():
         paths.setdefault(record.label, []).append(path)
     records = [
-        replace(r, label=f"{r.label} ({_short(path, paths[r.label])})")
+        replace(r, label=f"{r.label} ({printable(_short(path, paths[r.label]))})")
         if len(paths[r.label]) > 1
         else r
         for path, r in found.items()
@@ -249,7 +250,7 @@ def by_seeds(records: Sequence[Record]) -> dict[str, list[Record]]:
         num_alike[run] += 1
     names = [group[0].row.get("label") for group in groups.values()]
     return {
-        str(name) if len(group) > 1 and names.count(name) == 1 else group[0].label: group
+        printable(str(name)) if len(group) > 1 and names.count(name) == 1 else group[0].label: group
         for name, group in zip(names, groups.values(), strict=True)
     }
 
@@ -306,7 +307,7 @@ def _run_record(run: RunFolder, label: str | None = None) -> Record:
         row, state = row_so_far(settings, events), _state(run.path, events)
     name = label or str(settings["method.name"])
     pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
-    return Record(name, run.path, {"label": name, **row}, settings, state, events, pairs)
+    return Record(printable(name), run.path, {"label": name, **row}, settings, state, events, pairs)
 
 
 def _state(path: Path, events: Sequence[Event]) -> str:
@@ -324,4 +325,6 @@ def _worker_record(folder: Path) -> Record:
     state = "finished" if events[-1]["kind"] == "end" else _state(folder, events)
     rates = [event for event in events if event["kind"] == "rates"]
     pairs = pairs_of_events([*rates, *syncer_rates(folder, events)])
-    return Record(row["label"], folder, row, worker_settings(folder), state, events, pairs)
+    return Record(
+        printable(row["label"]), folder, row, worker_settings(folder), state, events, pairs
+    )

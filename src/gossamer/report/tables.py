@@ -11,6 +11,8 @@ from rich.console import Console
 from rich.table import Table
 
 from gossamer.report.outcomes import plain_words
+from gossamer.utils.shell import printable
+from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_duration
 
 Row = Mapping[str, Any]  # a summary, with "label" in a comparison
@@ -43,6 +45,11 @@ class Column:
     units: tuple[Unit, ...] = (Unit("", 1.0),)
     only_if_nonzero: bool = False
     unless: str | None = None  # a key that says more, where some row has it
+
+
+def literal(name: str) -> str:
+    """Return a name that a task has chosen, as a part of a heading or label that is formatted."""
+    return printable(name).replace("{", "{{").replace("}", "}}")
 
 
 def unit_for(units: Sequence[Unit], values: Sequence[float]) -> Unit:
@@ -87,7 +94,7 @@ def _columns(rows: Sequence[Row]) -> list[Column]:
     known = {column.key for column in _QUALITY}
     found = dict.fromkeys(key for row in rows for key in row if key.startswith("eval_"))
     own = [
-        Column(key.removeprefix("eval_").replace("_", "\n"), key, "{:.4g}".format)
+        Column(literal(key.removeprefix("eval_")).replace("_", "\n"), key, "{:.4g}".format)
         for key in found
         if key not in known
     ]
@@ -202,12 +209,12 @@ def fields_table(title: str, fields: Mapping[str, str]) -> Table:
 
 def stdout_console() -> Console:
     """Return a console for tables on stdout, as wide as the terminal, or wide where it is none."""
-    console = Console(highlight=False, markup=False)
-    return console if console.is_terminal else Console(width=160, highlight=False, markup=False)
+    console = PlainConsole()
+    return console if console.is_terminal else PlainConsole(width=160)
 
 
 def _name(row: Row) -> str:
-    return str(row.get("label", row.get("method", "run")))
+    return printable(str(row.get("label", row.get("method", "run"))))
 
 
 _SINGULAR = {"workers": "{} worker", "rounds": "{} round", "inner_steps": "{} inner step a round"}

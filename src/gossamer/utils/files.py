@@ -24,7 +24,8 @@ def write_atomically(path: Path, content: bytes | str) -> None:
 
     Raises `OSError`, leaving no temporary file, where the disk is full or may not be written to.
     """
-    data = content.encode("utf-8") if isinstance(content, str) else content
+    # A file's name need not be UTF-8; JSON reads the escapes of its other bytes back.
+    data = content.encode("utf-8", "backslashreplace") if isinstance(content, str) else content
     temporary = path.with_name(f".{path.name}.partial")
     try:
         with temporary.open("wb") as file:

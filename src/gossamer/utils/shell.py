@@ -1,4 +1,4 @@
-"""Commands for the user to paste into a new shell, where `.venv/bin` need not be on the PATH."""
+"""Lines for the user's terminal, and commands to paste where `.venv/bin` is not on the PATH."""
 
 from __future__ import annotations
 
@@ -13,6 +13,12 @@ from importlib.metadata import PackageNotFoundError, requires
 from pathlib import Path
 
 from gossamer.errors import ConfigError
+
+# Control characters, separators of lines, overrides of the direction of writing, and what no
+# encoding or no XML can hold.
+_UNPRINTABLE = re.compile(
+    r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufffe\uffff]"
+)
 
 
 def gossamer_command(*arguments: str | Path) -> str:
@@ -70,6 +76,11 @@ def _packages(extra: str) -> list[str]:
     return found
 
 
+def printable(text: str, keep: str = "") -> str:
+    """Return a text with escapes such as \\x1b for its control characters, but those in `keep`."""
+    return _UNPRINTABLE.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
+
+
 def print_note(message: str) -> None:
     """Print a line for people that is not a command's result, on stderr."""
-    sys.stderr.write(message + "\n")
+    sys.stderr.write(printable(message, keep="\n\t") + "\n")

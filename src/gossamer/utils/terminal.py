@@ -1,0 +1,21 @@
+"""The console for all tables and progress, on which names that users give stay text."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rich.console import Console
+from rich.text import Text
+
+from gossamer.utils.shell import printable
+
+
+class PlainConsole(Console):
+    """A console that takes no string for markup, an emoji's name or a terminal's command."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(markup=False, emoji=False, highlight=False, **options)
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        """Return a string of a line, a cell, a title or a caption as rich prints it."""
+        return super().render_str(printable(text, keep="\n\t"), **options)
