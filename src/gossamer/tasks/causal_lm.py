@@ -15,18 +15,12 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.data.chat import ChatTemplate, has_conversations, template_files
-from gossamer.tasks.data.corpus import (
-    JSON_LINES,
-    PACKED,
-    PARQUET,
-    TEXTS,
-    Corpus,
-    HubTexts,
-    TextFiles,
-    find_texts,
-)
+from gossamer.tasks.data.corpus import Corpus, HubTexts, TextFiles
+from gossamer.tasks.data.folders import Selection, find_glob, is_glob, select_files
+from gossamer.tasks.data.formats import SUFFIXES
 from gossamer.tasks.data.sequences import SequenceTask
-from gossamer.tasks.data.token_files import open_ends, open_tokens, tokenize
+from gossamer.tasks.data.streams import PACKED
+from gossamer.tasks.data.token_files import describe_tokens, open_ends, open_tokens, tokenize
 from gossamer.tasks.data.tokenizer import FILE, Tokenizer, library, shipped_tokenizer
 from gossamer.tasks.models.adapters import Adapted, LoRA, base_of
 from gossamer.tasks.models.decoders import CONFIG, Decoder, OwnLlama, Pretrained
@@ -36,6 +30,7 @@ from gossamer.tasks.text import shipped_text
 from gossamer.training.generate import Writer
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
+from gossamer.utils.shell import print_note
 from gossamer.utils.text_files import find_file
 
 SHIPPED = "shakespeare"
@@ -52,8 +47,8 @@ class CausalLMTask(SequenceTask):
             weights.
         tokenizer: a `tokenizer.json`, a folder or a name on the hub with one; default: the model's
             own, or else the shipped one (2,048 tokens).
-        data: "shakespeare" (shipped); a text, JSON lines or Parquet, or a folder of them; or the
-            name of a data set on the hub.
+        data: "shakespeare" (shipped); a text or a table (JSON, CSV, Parquet, Arrow), a folder or a
+            glob of them; or the name of a data set on the hub.
         column: the one with the text, where data has columns.
         hub_subset: of a data set on the hub that has several.
         hub_split: of a data set on the hub, such as "train[:10%]".
@@ -91,6 +86,7 @@ class CausalLMTask(SequenceTask):
                 raise ConfigError(f"lora: LoRA(...) needed; got {lora!r}")
             self.decoder = Adapted(self.decoder, str(model), lora)
         self._data = data
+        self._local = local_data(data)
         self._column = column
         self._subset = hub_subset
         self._split_name = hub_split
@@ -105,15 +101,14 @@ class CausalLMTask(SequenceTask):
 
     def _check_data(self) -> None:
         """Raise `ConfigError` for settings that have no effect on these data."""
-        files = local_texts(self._data)
-        if files is None:
+        if self._local is None:
             return
         if (self._subset, self._split_name) != (None, "train"):
             raise ConfigError(
                 f"hub_subset and hub_split would be ignored, as {str(self._data)!r} is not a data "
                 f"set of the hub; leave them out"
             )
-        if self._column != "text" and not TextFiles(files, self._column).has_columns:
+        if self._column != "text" and not TextFiles(self._local.files, self._column).has_columns:
             raise ConfigError(
                 f"column: {self._column!r} would be ignored, as {str(self._data)!r} is plain text; "
                 f"leave it out"
@@ -135,9 +130,8 @@ class CausalLMTask(SequenceTask):
 
     @cached_property
     def _corpus(self) -> Corpus:
-        files = local_texts(self._data)
-        if files is not None:
-            return TextFiles(files, self._column)
+        if self._local is not None:
+            return TextFiles(self._local.files, self._column)
         return HubTexts(
             str(self._data), subset=self._subset, split=self._split_name, column=self._column
         )
@@ -157,8 +151,15 @@ class CausalLMTask(SequenceTask):
         return open_ends(self.tokens) if self.is_chat else None
 
     def read(self) -> NDArray[Any]:
-        """Return the tokens of all texts, mapped into memory."""
-        return open_tokens(self.tokens)
+        """Return the tokens of all texts, mapped into memory, and say what was read."""
+        tokens = open_tokens(self.tokens)
+        if self._local is None:
+            source = f"the split {self._split_name} of {self._data} on the hub"
+        else:
+            source = SHIPPED if self._data == SHIPPED else self._local.describe()
+        amount = describe_tokens(self.tokens, tokens, self.decoder.tokenizer)
+        print_note(f"data: {amount} from {source}")
+        return tokens
 
     @cached_property
     def bytes_per_unit(self) -> float:
@@ -207,11 +208,11 @@ def exported_writer(folder: Path, model: str, window: int, *, is_chat: bool = Fa
     return writer_of(decoder, decoder.read(folder), window, is_chat=is_chat)
 
 
-def local_texts(data: str | Path) -> list[Path] | None:
+def local_data(data: str | Path) -> Selection | None:
     """Return the files of `data`; None if it is a name on the hub."""
     if data == SHIPPED:
-        return [shipped_text()]
-    return find_texts(Path(data)) if Path(data).exists() else None
+        return select_files(shipped_text())
+    return select_files(data) if Path(data).exists() or is_glob(str(data)) else None
 
 
 def find_decoder(model: str | Path | LlamaShape, tokenizer: str | Path | None) -> Decoder:
@@ -290,7 +291,7 @@ def files_of_model(model: str) -> list[Path]:
     return [path for path in (config, folder / FILE, *weights) if path.is_file()]
 
 
-_SUFFIXES = (*JSON_LINES, *PACKED, PARQUET, *TEXTS)
+_SUFFIXES = (*SUFFIXES, *PACKED)
 
 
 class CausalLMSettings(TaskSettings):
@@ -310,12 +311,12 @@ class CausalLMSettings(TaskSettings):
     )
     data: str = Field(
         SHIPPED,
-        description='the text: "shakespeare" (included); a file of text, JSON lines or Parquet, '
-        "or a folder of such files; or the name of a data set on the hub",
+        description='the text: "shakespeare" (included); a file of text, JSON, CSV, Parquet or '
+        "Arrow, or a folder or a glob of such files; or the name of a data set on the hub",
     )
     column: str = Field(
         "text",
-        description="column that has the text, for JSON lines, Parquet and data sets of the hub",
+        description="column that has the text, for tables and data sets of the hub",
     )
     hub_subset: str | None = Field(
         None,
@@ -368,9 +369,10 @@ class CausalLMSettings(TaskSettings):
         found = {"model": files_of_model(self.model)}
         if self.tokenizer is not None:
             found["tokenizer"] = [find_tokenizer(self.tokenizer)]
+        local = local_data(self.data)
         if self.data != SHIPPED:
-            found["data"] = local_texts(self.data) or [self._task().tokens / "state.json"]
-        if (files := local_texts(self.data)) and has_conversations(TextFiles(files, self.column)):
+            found["data"] = local.files if local else [self._task().tokens / "state.json"]
+        if local and has_conversations(TextFiles(local.files, self.column)):
             own = found.get("tokenizer") or [p for p in found["model"] if p.name == FILE]
             found["tokenizer"] = [path for one in own for path in (one, *template_files(one))]
         return {name: paths for name, paths in found.items() if paths}
@@ -402,6 +404,9 @@ def _located(name: str, value: str, base: Path) -> str:
         raise ConfigError(f"task.{name} is empty; leave it out for the default")
     if (path := find_file(value, base)) is not None:
         return str(path)
-    if value.endswith(_SUFFIXES) or value.startswith(("/", ".", "~")) or value.count("/") > 1:
+    if name == "data" and (pattern := find_glob(value, base)) is not None:
+        return pattern
+    is_path = value.lower().endswith(_SUFFIXES) or value.startswith(("/", ".", "~"))
+    if is_path or is_glob(value) or value.count("/") > 1:
         raise ConfigError(f"task.{name}: no file or folder {value!r} in {base} or {Path.cwd()}")
     return value  # a name on the hub

@@ -11,10 +11,13 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.tasks.data.corpus import open_text
+from gossamer.tasks.data.documents import DEFAULT_COLUMN
+from gossamer.tasks.data.formats import Format, format_of
 from gossamer.tasks.data.sequences import SequenceTask
+from gossamer.tasks.data.streams import open_text, with_newlines
 from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.generate import Writer
+from gossamer.utils.shell import print_note
 from gossamer.utils.text_files import decode
 
 _CHECKED_BYTES = 1 << 20  # enough to tell a text from other files
@@ -25,7 +28,7 @@ class TextTask(SequenceTask):
 
     Args:
         model: a name from `SHAPES` or a shape of your own, vocabulary 256 or more.
-        data: "shakespeare" (shipped) or the path of a text; .xz and .gz are unpacked.
+        data: "shakespeare" (shipped) or the path of a text, which may be compressed.
         batch_size: sequences in a worker's batch.
         sequence_length: T, the number of predicted bytes in a sequence.
         eval_sequences: held-out sequences on which a model is evaluated.
@@ -65,9 +68,18 @@ class TextTask(SequenceTask):
         return Llama(self.shape)
 
     def read(self) -> NDArray[np.uint8]:
-        """The bytes of the text."""
+        """Return the bytes of the text, and say what was read unless it is the shipped one."""
         status = self.path.stat()
-        return _read(self.path, status.st_mtime_ns, status.st_size)
+        content = _read(self.path, status.st_mtime_ns, status.st_size)
+        if self.path != shipped_text():
+            print_note(f"data: 1 text, {len(content):,} bytes from {self.path}")
+            if (kind := format_of(self.path, DEFAULT_COLUMN)) is not Format.TEXT:
+                print_note(
+                    f'warning: {self.path.name} is a table ({kind.value}), and the task "text" '
+                    f'trains on its raw bytes, with names and quotes; task.name = "causal_lm" '
+                    f"reads the texts in a column"
+                )
+        return content
 
     def writer(self, model: nn.Module) -> Writer:
         """Return an object that continues texts with `model`."""
@@ -112,4 +124,4 @@ def _read(path: Path, modified_ns: int, num_bytes: int) -> NDArray[np.uint8]:
         content = file.read()
         start = content[:_CHECKED_BYTES]
         decode(start if len(start) < _CHECKED_BYTES else start.rpartition(b"\n")[0])
-    return np.frombuffer(content.replace(b"\r\n", b"\n"), dtype=np.uint8)
+        return np.frombuffer(with_newlines(content), dtype=np.uint8)

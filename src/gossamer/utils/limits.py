@@ -32,6 +32,8 @@ WHOLE_NUMBER_MAX = (1 << 64) - 1  # of any other setting
 
 NESTING_MAX = 64  # lists and tables within each other
 FILE_BYTES_MAX = 16 << 20  # of a recipe, a plan or a list of edges
+RECORD_MAX = 1 << 26  # characters in a row of training data; a long novel has 3 million
+RECORD_LINES_MAX = 1_000_000  # in such a row of CSV
 JSON_BYTES_MAX = 256 << 20  # of a config.json or a tokenizer.json
 
 

@@ -1,6 +1,8 @@
 """Reading data files, and dividing their samples among workers.
 
-- `corpus`, `tokenizer`, `token_files`: text files, their tokens, and the token cache.
+- `folders`, `formats`, `streams`, `tables`: which files are read, what they are, their bytes, rows.
+- `documents`, `corpus`: the texts or conversations in them.
+- `tokenizer`, `long_texts`, `chat`, `token_files`: their tokens, and the token cache.
 - `sequences`: shards, held-out blocks and epochs of bytes or tokens.
 - `image_files`, `partition`: IDX and CIFAR-10 files; i.i.d. and Dirichlet splits.
 

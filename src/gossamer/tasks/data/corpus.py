@@ -1,33 +1,31 @@
-"""Texts to train on: plain text, JSON lines, Parquet, or a data set of Hugging Face's hub."""
+"""The documents to train on, in pieces: from files, or from a data set of Hugging Face's hub."""
 
 from __future__ import annotations
 
-import codecs
-import gzip
 import hashlib
-import io
-import json
-import lzma
-import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.tasks.data.documents import Document, document_of
+from gossamer.tasks.data.documents import Document, columns_read, document_of, find_column
+from gossamer.tasks.data.formats import SUFFIXES, Format, format_of, suffix_of
+from gossamer.tasks.data.streams import open_text, reading, with_newlines
+from gossamer.tasks.data.tables import arrow_rows, csv_rows, json_rows, parquet_rows
 from gossamer.tasks.data.tokenizer import library
 from gossamer.utils.text_files import decode
 
-PACKED: dict[str, Any] = {".xz": lzma.open, ".gz": gzip.open}
-JSON_LINES = (".jsonl", ".ndjson", ".json")
-PARQUET = ".parquet"
-TEXTS = (".txt", ".text", ".md")
-_PIECE_BYTES = 1 << 16  # a long text goes to the tokenizer in pieces that end with a line
-_ROWS = 1000
-_EACH_LINE = "each line must be one object (`jq -c .[] FILE` writes those of a list so)"
+_PIECE_BYTES = 1 << 16  # part of the token cache's format, as no token spans two such pieces
+_ROWS = {
+    Format.JSON: json_rows,
+    Format.CSV: csv_rows,
+    Format.PARQUET: parquet_rows,
+    Format.ARROW: arrow_rows,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,11 +36,13 @@ class Piece:
         text: may be empty.
         ends: whether the text ends with it.
         done: the share of the whole corpus that has been read, 0 to 1.
+        continues: whether it was cut just anywhere, so that a token may reach into the next piece.
     """
 
     text: Document
     ends: bool
     done: float
+    continues: bool = False
 
 
 class Corpus(ABC):
@@ -57,141 +57,103 @@ class Corpus(ABC):
         """Yield the pieces of all texts. Raises `ConfigError` if one cannot be read."""
 
 
-@contextmanager
-def open_text(path: Path) -> Iterator[tuple[IO[bytes], Callable[[], int]]]:
-    """Open a text, which may be compressed (.xz, .gz), as UTF-8 without a byte-order mark.
-
-    Also yields a function that returns the offset in the compressed file. Raises `ConfigError`
-    where the file cannot be read or unpacked, and for every `ValueError` within.
-    """
-    try:
-        with path.open("rb") as raw:
-            if (packing := path.suffix.lower()) not in PACKED:
-                yield _in_utf8(raw), raw.tell
-                return
-            with PACKED[packing](raw) as file:
-                yield _in_utf8(file), raw.tell
-    except (lzma.LZMAError, gzip.BadGzipFile, zlib.error, EOFError) as error:
-        raise ConfigError(f"data {str(path)!r} cannot be unpacked: {error}") from None
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"data {str(path)!r} cannot be read: {error}") from None
-
-
-def _in_utf8(file: IO[bytes]) -> IO[bytes]:
-    """Return the text in a file without its byte-order mark; from UTF-16 it is converted."""
-    start = file.read(4)
-    encoding = json.detect_encoding(start)
-    if encoding.startswith("utf-8"):
-        file.seek(len(codecs.BOM_UTF8) if encoding == "utf-8-sig" else 0)
-        return file
-    return io.BytesIO(decode(start + file.read(), encoding).encode())
-
-
-def kind_of(path: Path) -> str:
-    """Return a file's suffix in lower case, ignoring that of its compression."""
-    suffix = path.suffix.lower()
-    return Path(path.stem).suffix.lower() if suffix in PACKED else suffix
-
-
-def find_texts(path: Path) -> list[Path]:
-    """Return `[path]` for a file, or all text files below a folder, sorted by name.
-
-    Raises `ConfigError` where there are none.
-    """
-    if path.is_file():
-        return [path]
-    kinds = (*JSON_LINES, PARQUET, *TEXTS)
-    found = [p for p in sorted(path.rglob("*")) if p.is_file() and kind_of(p) in kinds]
-    found = [p for p in found if not any(part[0] == "." for part in p.relative_to(path).parts)]
-    if not found:
-        raise ConfigError(f"the folder {str(path)!r} has no files that end in {', '.join(kinds)}")
-    return found
-
-
 class TextFiles(Corpus):
-    """Texts in files: a text file is one text, a JSON line or a row of Parquet another.
+    """Texts in files: a text file is one text, and so is each row of a table.
 
     Args:
         paths: in the order in which they are read.
-        column: of JSON lines and Parquet, with the text.
+        column: of tables, with the text.
     """
 
     def __init__(self, paths: Sequence[Path], column: str) -> None:
         self.paths = list(paths)
         self._column = column
 
+    @cached_property
+    def _formats(self) -> list[Format]:
+        return [format_of(path, self._column) for path in self.paths]
+
     @property
     def has_columns(self) -> bool:
         """Return whether any of the files needs to know which column has the text."""
-        return any(kind_of(path) in (*JSON_LINES, PARQUET) for path in self.paths)
+        return any(kind is not Format.TEXT for kind in self._formats)
 
     def identity(self) -> str:
-        """Digests of the files' contents, and the column."""
+        """Digests of the files' contents, how they are read, and the column."""
         digests = [self._column if self.has_columns else ""]
-        for path in self.paths:
-            with path.open("rb") as file:
-                digests.append(kind_of(path) + hashlib.file_digest(file, "sha256").hexdigest())
+        for path, kind in zip(self.paths, self._formats, strict=True):
+            suffix = suffix_of(path)
+            how = suffix if kind is SUFFIXES.get(suffix, Format.TEXT) else kind.value
+            with reading(path), path.open("rb") as file:
+                digests.append(how + hashlib.file_digest(file, "sha256").hexdigest())
         return " ".join(digests)
 
     def pieces(self) -> Iterator[Piece]:
         """Yield the pieces of all texts, file by file."""
+        formats = self._formats  # first, as it names a file that cannot be opened
         sizes = [path.stat().st_size for path in self.paths]
         before = 0
         total = max(1, sum(sizes))
-        for path, size in zip(self.paths, sizes, strict=True):
-            for text, ends, read in self._read(path, size):
-                yield Piece(text, ends, (before + read) / total)
+        unmixed = _Unmixed()
+        for path, kind, size in zip(self.paths, formats, sizes, strict=True):
+            with _opened(path, kind) as (file, position):
+                if kind is Format.TEXT:
+                    for text, ends, continues in _read_text(file):
+                        unmixed.check(text, "it")
+                        yield Piece(text, ends, (before + position()) / total, continues)
+                else:
+                    for row, where in _ROWS[kind](file, self._column):
+                        document = document_of(row, self._column, where)
+                        unmixed.check(document, where)
+                        yield Piece(document, True, (before + position()) / total)
             before += size
 
-    def _read(self, path: Path, size: int) -> Iterator[tuple[Document, bool, int]]:
-        """Pieces of text, whether each ends one, and the bytes of the file that are read."""
-        if kind_of(path) == PARQUET:
-            yield from self._read_parquet(path, size)
-            return
-        read = self._read_lines if kind_of(path) in JSON_LINES else _read_text
-        with open_text(path) as (file, position):
-            for text, ends in read(file):
-                yield text, ends, position()
 
-    def _read_lines(self, file: IO[bytes]) -> Iterator[tuple[Document, bool]]:
-        for number, line in enumerate(file, start=1):
-            if not line.strip():
-                continue
-            try:
-                row = json.loads(line)
-            except ValueError as error:
-                decode(line, first_line=number)  # says more where the encoding is the cause
-                raise ValueError(f"line {number} is no JSON ({error}); {_EACH_LINE}") from None
-            if not isinstance(row, dict):
-                raise ValueError(f"line {number} is no JSON object; {_EACH_LINE}")
-            yield document_of(row, self._column, f"line {number}"), True
-
-    def _read_parquet(self, path: Path, size: int) -> Iterator[tuple[Document, bool, int]]:
-        parquet = library("pyarrow.parquet")
-        try:
-            with parquet.ParquetFile(path) as file:
-                check_column(self._column, file.schema_arrow.names, str(path))
-                done = 0
-                for batch in file.iter_batches(_ROWS, columns=[self._column]):
-                    done += len(batch)
-                    read = size * done // file.metadata.num_rows
-                    for value in batch.column(0).to_pylist():
-                        row = {self._column: value}
-                        yield document_of(row, self._column, f"a row before {done}"), True, read
-        except ConfigError:
-            raise
-        except (OSError, ValueError) as error:  # pyarrow's errors are ValueErrors
-            raise ConfigError(f"data {str(path)!r} cannot be read: {error}") from None
+@contextmanager
+def _opened(path: Path, kind: Format) -> Iterator[tuple[IO[bytes], Callable[[], int]]]:
+    """Open a file as its format's reader needs it, with a function that returns the offset."""
+    if kind in (Format.PARQUET, Format.ARROW):
+        with reading(path), path.open("rb") as file:
+            yield file, file.tell
+    else:
+        with open_text(path) as opened:
+            yield opened
 
 
-def _read_text(file: IO[bytes]) -> Iterator[tuple[str, bool]]:
-    piece = file.read(_PIECE_BYTES) + file.readline()
+def _read_text(file: IO[bytes]) -> Iterator[tuple[str, bool, bool]]:
+    """Yield a text's pieces, whether each is the last, and whether it ends within a line."""
+    piece = file.read(_PIECE_BYTES) + file.readline(_PIECE_BYTES)
     line = 1
     while piece:
-        following = file.read(_PIECE_BYTES) + file.readline()
-        yield decode(piece, first_line=line).replace("\r\n", "\n"), not following
+        whole_lines = piece.endswith(b"\n")
+        following = (file.read(_PIECE_BYTES) if whole_lines else b"") + file.readline(_PIECE_BYTES)
+        continues = bool(following) and not whole_lines
+        if continues:  # the last character may be incomplete, or the first half of "\r\n"
+            last = next((n for n in (-1, -2, -3) if piece[n] & 0xC0 != 0x80), -4)
+            piece, following = piece[:last], piece[last:] + following
+        piece = with_newlines(piece)
+        yield decode(piece, first_line=line), not following, continues
         line += piece.count(b"\n")
         piece = following
+
+
+class _Unmixed:
+    """Refuses texts among conversations, and conversations among texts."""
+
+    def __init__(self) -> None:
+        self._kind: str | None = None
+
+    def check(self, document: Document, where: str) -> None:
+        """Raise `ValueError` if a document is of another kind than those before it."""
+        if not document:
+            return
+        kind = "text" if isinstance(document, str) else "conversation"
+        if self._kind not in (None, kind):
+            raise ValueError(
+                f"{where} has a {kind}, after {self._kind}s; a run trains on one kind, so give "
+                f"data that have no other"
+            )
+        self._kind = kind
 
 
 class HubTexts(Corpus):
@@ -209,15 +171,19 @@ class HubTexts(Corpus):
     def __init__(self, name: str, *, subset: str | None, split: str, column: str) -> None:
         datasets = library("datasets")
         try:
-            self._rows = datasets.load_dataset(name, subset, split=split)
+            rows = datasets.load_dataset(name, subset, split=split)
+            found = find_column(column, rows.column_names)
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"data {name!r}: there is no such file, and the hub's data set cannot be loaded: "
                 f"{error}"
             ) from None
-        check_column(column, self._rows.column_names, name)
-        self._rows = self._rows.select_columns([column])
-        self._column = column
+        if found is None:
+            hint = nearest(column, rows.column_names)
+            raise ConfigError(f"task.column: {name!r} has no {column!r}; {hint}")
+        self._rows = rows.select_columns(columns_read(found, rows.column_names))
+        self._name = name
+        self._column = found
 
     def identity(self) -> str:
         """The library's own fingerprint of these rows."""
@@ -225,15 +191,9 @@ class HubTexts(Corpus):
 
     def pieces(self) -> Iterator[Piece]:
         """Yield each row as one text."""
-        for number, row in enumerate(self._rows, start=1):
-            try:
-                text = document_of(row, self._column, f"row {number}")
-            except ValueError as error:
-                raise ConfigError(f"data: {error}") from None
-            yield Piece(text, True, number / len(self._rows))
-
-
-def check_column(column: str, known: Sequence[str], where: str) -> None:
-    """Raise `ConfigError` where there is no such column."""
-    if column not in known:
-        raise ConfigError(f"task.column: {where!r} has no {column!r}; {nearest(column, known)}")
+        unmixed = _Unmixed()
+        with reading(Path(self._name)):
+            for number, row in enumerate(self._rows, start=1):
+                document = document_of(row, self._column, f"row {number}")
+                unmixed.check(document, f"row {number}")
+                yield Piece(document, True, number / len(self._rows))

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import json
+import reprlib
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, TypeGuard
+
+from gossamer.utils.limits import RECORD_MAX, parse_nested, shortened
 
 Conversation = list[dict[str, Any]]
 """Messages, at least one. Each has the strings "role" and "content", and may have other keys."""
 Document = str | Conversation
 
 DEFAULT_COLUMN = "text"
-RECORD_MAX = 1 << 26  # characters in a row of a table; a long novel has 3 million
 _CHAT_COLUMNS = ("messages", "conversations", "conversation")
 _SHAREGPT_KEYS = {"from": "role", "value": "content"}
 _SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
-_SHOWN_MAX = 40  # characters of a value in a message
 
 
 def too_long(where: str) -> ValueError:
@@ -42,6 +43,11 @@ def find_column(column: str, names: Collection[str]) -> str | None:
     return None
 
 
+def columns_read(name: str, names: Collection[str]) -> list[str]:
+    """Return the columns of a table that `document_of` looks at, if `name` has the documents."""
+    return [name, *(other for other in ("system", "tools") if other in names and other != name)]
+
+
 def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
     """Return the document in a row; an empty text for null. Raises `ValueError` if it has none."""
     name = find_column(column, row)
@@ -56,25 +62,38 @@ def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
         if len(value) > RECORD_MAX:
             raise too_long(where)
         return value
-    if _is_conversation(value):
-        return [_message_of(message, where) for message in value]
+    if _is_list_of_objects(value):
+        return _conversation_of(parse_nested(list, value), row, where)
     raise ValueError(
         f"{where} has no text in the column {name!r}, but {_shown(value)}; {_advice(row)}"
     )
 
 
-def _is_conversation(value: object) -> bool:
+def _is_list_of_objects(value: object) -> TypeGuard[list[dict[str, Any]]]:
     return isinstance(value, list) and all(isinstance(one, dict) for one in value)
 
 
 def _parsed(value: str, where: str) -> Any:
     try:
-        return json.loads(value)
-    except ValueError:
+        return parse_nested(json.loads, value)
+    except json.JSONDecodeError:
         raise ValueError(
             f"{where} has messages that are no JSON ({_shown(value)}); save the table as JSON "
             f"Lines or Parquet"
         ) from None
+
+
+def _conversation_of(given: list[Any], row: Mapping[str, Any], where: str) -> Conversation:
+    """Return a row's messages, beginning with that of its column "system", as ShareGPT has it."""
+    if row.get("tools") not in (None, "", "[]", []):
+        raise ValueError(
+            f"{where} has a column 'tools', which the chat template would not get; describe them "
+            f"in a system message, and remove the column"
+        )
+    messages = [_message_of(message, where) for message in given]
+    if (system := row.get("system")) and messages[0]["role"] != "system":
+        messages.insert(0, _message_of({"role": "system", "content": system}, where))
+    return messages
 
 
 def _message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
@@ -86,7 +105,7 @@ def _message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
             message[name if name in ("role", "content") else key] = value
     role = message.get("role")
     content = message.get("content", "" if "tool_calls" in message else None)
-    if _is_conversation(content) and all(isinstance(part.get("text"), str) for part in content):
+    if _is_list_of_objects(content) and all(isinstance(part.get("text"), str) for part in content):
         content = "".join(part["text"] for part in content)
     if not isinstance(role, str) or not isinstance(content, str):
         raise ValueError(
@@ -100,7 +119,7 @@ def _advice(row: Mapping[str, Any]) -> str:
     """Return what to do about a row without the column."""
     usable = [name for name, value in row.items() if isinstance(value, str)]
     for name, value in row.items():
-        if value and _is_conversation(value) and {"role", "from"} & set(value[0]):
+        if value and _is_list_of_objects(value) and {"role", "from"} & set(value[0]):
             usable.append(name)
         elif value and isinstance(value, list | dict) and not usable and len(row) <= 3:
             return (
@@ -111,5 +130,4 @@ def _advice(row: Mapping[str, Any]) -> str:
 
 
 def _shown(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
+    return shortened(reprlib.repr(value))

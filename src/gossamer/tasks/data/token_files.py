@@ -3,17 +3,22 @@
 A folder `~/.cache/gossamer/tokens/KEY` has `tokens.bin`, and `state.json` with its checksum. The
 key is a digest of the texts, the tokenizer, and how one is applied to the other. Of
 conversations it also covers the chat template, and `ends.bin` has the end of each in the tokens.
+
+`counts.json` has the number of documents. It is not in `state.json`, which workers compare and
+which must be the same as in the caches without that file, of the release that first had them.
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
 import shutil
 from array import array
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,13 +31,17 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.tasks.data.chat import ChatTemplate
 from gossamer.tasks.data.corpus import Corpus, Piece
 from gossamer.tasks.data.documents import Conversation
+from gossamer.tasks.data.long_texts import PieceEncoder, shortened
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_atomically
 
 TOKENS = "tokens.bin"
+COUNTS = "counts.json"
 _ENDS = "ends.bin"
 _FORMAT = "2"  # changes where the same texts and tokenizer would give other tokens
 _BATCH_CHARACTERS = 1 << 20  # tokenized at once, on all cores
+_PIECE_COST = 8  # characters that take as much memory as an empty piece
+_COUNTED_TOKENS = 1 << 22  # at once
 _QUIET_BATCHES = 10  # batches before progress is printed, if stderr is no terminal
 
 
@@ -58,14 +67,14 @@ def tokenize(corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None = N
     if chat is not None:
         about += f"\n{chat.digest}"
     folder = cache_folder() / hashlib.sha256(about.encode()).hexdigest()[:32]
-    if _is_valid(folder):
+    if _is_valid(folder, tokenizer):
         return folder
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with _locked(folder):
             for left in folder.parent.glob(f".{folder.name}.*.partial"):  # by a killed process
                 shutil.rmtree(left, ignore_errors=True)
-            if not _is_valid(folder):  # another process may have made it meanwhile
+            if not _is_valid(folder, tokenizer):  # another process may have made it meanwhile
                 _make(folder, corpus, tokenizer, chat)
     except OSError as error:
         raise OSError(
@@ -85,21 +94,49 @@ def open_ends(folder: Path) -> NDArray[np.int64]:
     return np.fromfile(folder / _ENDS, dtype="<i8")
 
 
-def _is_valid(folder: Path) -> bool:
+def describe_tokens(folder: Path, tokens: NDArray[Any], tokenizer: Tokenizer) -> str:
+    """Return how many documents and tokens a folder has, for people."""
+    counts = _read_counts(folder) or {"texts": int(_histogram(tokens, tokenizer)[tokenizer.end])}
+    noun = "conversation" if (folder / _ENDS).exists() else "text"
+    plural = "" if counts["texts"] == 1 else "s"
+    empty = f" (and {counts['empty']:,} empty)" if counts.get("empty") else ""
+    return f"{counts['texts']:,} {noun}{plural}{empty}, {len(tokens):,} tokens"
+
+
+def _read_counts(folder: Path) -> dict[str, int] | None:
+    with suppress(OSError, ValueError):
+        return dict(json.loads((folder / COUNTS).read_bytes()))
+    return None
+
+
+def _histogram(tokens: NDArray[Any], tokenizer: Tokenizer) -> NDArray[np.int64]:
+    """Return how often each token occurs."""
+    counts = np.zeros(tokenizer.size, dtype=np.int64)
+    for start in range(0, len(tokens), _COUNTED_TOKENS):
+        counts += np.bincount(tokens[start : start + _COUNTED_TOKENS], minlength=tokenizer.size)
+    return counts
+
+
+def _is_valid(folder: Path, tokenizer: Tokenizer) -> bool:
     try:
-        read_sealed(folder)
+        tokens = open_tokens(folder)
     except CheckpointError:  # not there, or damaged: made anew
         return False
-    return True
+    if _read_counts(folder) is not None:
+        return True
+    # The release that wrote no counts did not take "\r" for a line end. Its other misreadings,
+    # such as of CSV, have keys that are no longer asked for.
+    return "\r" not in tokenizer.decode(np.flatnonzero(_histogram(tokens, tokenizer)).tolist())
 
 
 def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None) -> None:
     dtype = "<u2" if tokenizer.size <= 1 << 16 else "<u4"
     with written_atomically(folder) as temporary:
         digest = hashlib.sha256()
+        counts: Counter[str] = Counter()
         lengths = array("q")  # of conversations
         with (temporary / TOKENS).open("wb") as file:
-            for ids in _tokens_of(corpus, tokenizer, chat):
+            for ids in _tokens_of(_counted(corpus, counts), tokenizer, chat):
                 if chat is not None:
                     lengths.append(len(ids))
                 written = np.array(ids, dtype=dtype).tobytes()
@@ -110,20 +147,27 @@ def _make(folder: Path, corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate
         if chat is not None:
             np.cumsum(lengths, dtype="<i8").tofile(temporary / _ENDS)
         seal(temporary, {"dtype": dtype, "sha256": digest.hexdigest()})
+        (temporary / COUNTS).write_text(json.dumps(counts), encoding="utf-8")
+
+
+def _counted(corpus: Corpus, counts: Counter[str]) -> Iterator[Piece]:
+    for piece in corpus.pieces():
+        counts["texts" if piece.text else "empty"] += piece.ends
+        yield piece
 
 
 def _tokens_of(
-    corpus: Corpus, tokenizer: Tokenizer, chat: ChatTemplate | None
+    all_pieces: Iterator[Piece], tokenizer: Tokenizer, chat: ChatTemplate | None
 ) -> Iterator[list[int]]:
     """Yield the tokens of all conversations, or of all texts with end tokens; show the progress."""
     console = Console(stderr=True)
+    encoder = PieceEncoder(tokenizer)
     tenths_shown = 0
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
         bar = progress.add_task("tokenizing the texts", total=1.0)
-        for number, pieces in enumerate(_in_batches(corpus.pieces())):
+        for number, pieces in enumerate(_in_batches(shortened(all_pieces))):
             if chat is None:
-                encoded = tokenizer.encode_all([cast(str, piece.text) for piece in pieces])
-                for piece, ids in zip(pieces, encoded, strict=True):
+                for piece, ids in zip(pieces, encoder.encode_all(pieces), strict=True):
                     yield [*ids, tokenizer.end] if piece.ends and piece.text else ids
             else:
                 yield from chat.encode_next([cast(Conversation, p.text) for p in pieces if p.text])
@@ -144,7 +188,7 @@ def _in_batches(pieces: Iterator[Piece]) -> Iterator[list[Piece]]:
     for piece in pieces:
         batch.append(piece)
         is_text = isinstance(piece.text, str)
-        size += len(piece.text if is_text else str(piece.text)) + 1
+        size += len(piece.text if is_text else str(piece.text)) + _PIECE_COST
         if size >= _BATCH_CHARACTERS:
             yield batch
             batch = []

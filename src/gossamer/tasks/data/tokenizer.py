@@ -87,9 +87,12 @@ class Tokenizer:
 
         Halves of surrogate pairs, which are not characters but occur in JSON, are read as "?".
         """
-        whole = [text.encode(errors="replace").decode() for text in texts]
-        encoded = self._library.encode_batch_fast(whole, add_special_tokens=False)
+        encoded = self._library.encode_batch_fast(_whole(texts), add_special_tokens=False)
         return [one.ids for one in encoded]
+
+    def encodings(self, texts: Sequence[str]) -> list[Any]:
+        """Return the same tokens with their places in each text, as `tokenizers.Encoding`."""
+        return list(self._library.encode_batch(_whole(texts), add_special_tokens=False))
 
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of tokens, without special ones."""
@@ -118,6 +121,10 @@ class Tokenizer:
                 "clean_up_tokenization_spaces": False,
             }
             about.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+
+
+def _whole(texts: Sequence[str]) -> list[str]:
+    return [text.encode(errors="replace").decode() for text in texts]
 
 
 def _tokenizer_of(document: dict[str, Any], path: Path) -> Any:
