@@ -15,6 +15,7 @@ from gossamer.errors import ConfigError
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
+from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 S = TypeVar("S", bound=MethodState)
 
@@ -69,6 +70,11 @@ def check_state(state: object, replica: Replica) -> MethodState:
     state_scalars(state)
     own = {_memory_of(tensor) for tensor in tensors_by_name(replica, {}).values()}
     for name, tensor in state_tensors(state).items():
+        if tensor.dtype not in DTYPE_NAMES or tensor.layout is not torch.strided:
+            raise ConfigError(
+                f"{type(state).__name__}.{name}: a tensor of {tensor.dtype} ({tensor.layout}) can "
+                f"be neither saved nor sent to a joiner; keep a dense one of a usual type"
+            )
         if _memory_of(tensor) in own:
             raise ConfigError(
                 f"{type(state).__name__}.{name} is the replica's own memory, and would change "

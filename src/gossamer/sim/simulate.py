@@ -33,6 +33,7 @@ from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
+from gossamer.training.trial_export import check_export
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
 from gossamer.utils.seeding import derive_seed
@@ -134,6 +135,8 @@ def simulate(
     build = _engine_kind(batched, real=real)
     engine = prepare_engine(task, training, method, seed=seed, build=build)
     _check_engine(settings, engine)
+    if checkpoint_dir is not None:  # a run with a folder
+        check_export(engine)
     header = _header(settings, training, engine, numerics, batched=bool(batched))
     plan = _check_memory(settings, engine, free) if free is not None else None
     simulation = Simulation(

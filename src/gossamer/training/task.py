@@ -114,7 +114,10 @@ class Exports(Protocol):
     """A task whose models other programs can load."""
 
     def export(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write a model's state dict and its companion files into an existing folder."""
+        """Write a model's state dict and its companion files into an existing folder.
+
+        If the model is small, it is also called before the first round, with a temporary folder.
+        """
 
 
 @runtime_checkable

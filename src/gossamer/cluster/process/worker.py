@@ -46,7 +46,9 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
+from gossamer.training.engine import Engine
 from gossamer.training.layout import gather
+from gossamer.training.trial_export import check_export
 from gossamer.utils.run_files import FINAL, worker_name
 
 CLOSE_GRACE_S = 2.0
@@ -85,6 +87,8 @@ class WorkerProcess(Process, Worker):
     ) -> None:
         Process.__init__(self, job, link, self._on_event)
         self._home = None if folder is None else Home.of(folder)
+        if folder is not None and isinstance(self._engine, Engine):
+            check_export(self._engine)
         self._requested_index = worker
         self._reserved_index = 0
         self._digests = digests

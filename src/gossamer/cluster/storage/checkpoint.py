@@ -19,6 +19,7 @@ checkpoints are never offered or loaded.
 
 from __future__ import annotations
 
+import errno
 import logging
 import time
 import uuid
@@ -70,6 +71,7 @@ SCHEMA_VERSION = 1
 SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
+_NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
 _log = logging.getLogger(__name__)
 
 
@@ -195,7 +197,8 @@ class Checkpoints:
         """Take the folder over, so that its previous process cannot write to it if still alive.
 
         That process may have been frozen, and evicted, while it saved. Call this when the
-        coordinator has decided that this process takes part. Raises `ConfigError` as `sweep` does.
+        coordinator has decided that this process takes part. Raises `ConfigError` as `sweep` does,
+        and for a folder that may not be written to.
         """
         token = f"{self.run_id} {uuid.uuid4().hex}"
         try:
@@ -203,8 +206,13 @@ class Checkpoints:
             self._acquire_lock()
             (self.root / OWNER).write_text(token)
             self._token = token
-        except OSError:  # the disk is full: the next checkpoint says so
-            self._token = None
+        except OSError as error:
+            if error.errno in _NEVER_WRITABLE:
+                raise ConfigError(
+                    f"cannot write to {self.root} ({error.strerror}), so nothing that is trained "
+                    f"could be saved; give another folder"
+                ) from None
+            self._token = None  # the disk is full: the next checkpoint says so
 
     def _acquire_lock(self) -> None:
         """Lock the folder until `release`, unless an earlier process of the run still has it."""

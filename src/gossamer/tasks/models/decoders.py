@@ -46,7 +46,10 @@ class Decoder(ABC):
 
     @abstractmethod
     def write(self, state: Mapping[str, Tensor], folder: Path) -> None:
-        """Write a model's state dict, configuration and tokenizer for `transformers`."""
+        """Write a model's state dict, configuration and tokenizer for `transformers`.
+
+        An empty `state` is for a trial, which takes no memory for weights.
+        """
 
     @abstractmethod
     def read(self, folder: Path) -> nn.Module:
@@ -234,9 +237,10 @@ class Pretrained(Decoder):
     def write(self, state: Mapping[str, Tensor], folder: Path) -> None:
         """Write the model with `transformers`."""
         with torch.random.fork_rng(devices=[]), _quiet(self._library):
-            model = self._library.AutoModelForCausalLM.from_config(self._config).float()
+            with torch.device("cpu" if state else "meta"):
+                model = self._library.AutoModelForCausalLM.from_config(self._config).float()
             model.load_state_dict(state, strict=False)  # a tied weight may be stored once
-            model.save_pretrained(folder)
+            model.save_pretrained(folder, state_dict=None if state else {})
         given = self.source / GENERATION
         if given.is_file():  # the model's own settings for generating text
             shutil.copyfile(given, folder / GENERATION)
