@@ -32,6 +32,7 @@ from gossamer.cluster.storage.selection import (
     worker_folders_of,
 )
 from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
@@ -170,6 +171,7 @@ def _write_by_name(paths: Sequence[Path], parameters: Shapes, buffers: Shapes, o
             left.pop(0)
         state[name] = left[0][:size].view(tuple(shape))
         left[0] = left[0][size:]
+    state |= below("kept.", StoredTensors(paths[0]))  # each worker has its own
     try:
         with written_atomically(out) as folder:
             file = folder / "model.safetensors"

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
+from itertools import compress
 from types import MappingProxyType
 from typing import Any
 
@@ -283,46 +284,50 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
     """Give all `workers` of the first round the first one's parameters and buffers.
 
     For models that are built by programs which Gossamer does not see. The first worker sends a
-    description of its model and a digest of its values, and the values only to workers whose own
-    differ. Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
+    description of its model and a digest of each vector, and a vector only to workers whose own
+    differs. Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
     """
     replica, first = ctx.replica, workers[0]
     tensors = [t for t in (replica.parameters, replica.buffers, replica.counters) if t.numel()]
-    hasher = _Hasher()
+    own = []
     for tensor in tensors:
+        hasher = _Hasher()
         await ctx.compute(hasher.add, tensor)
-    own = hasher.digest()
-    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
+        own.append(hasher.digest())
     if ctx.worker == first:
         head = _as_bytes(json.dumps({"model": replica.model, "digest": own}))
         async with ctx.task_group() as tasks:  # nobody trains on them before it ends
             for peer in workers[1:]:
-                tasks.start(_give_start(ctx, peer, head, pieces))
+                tasks.start(_give_start(ctx, peer, head, tensors))
         return
     received = await recv_until_delivered(ctx, first, _START)
     if received is None:
         raise _no_start(first)
     try:
         given = json.loads(bytes(received.tolist()))
-        model, theirs = given["model"], given["digest"]
+        model, theirs = given["model"], list(given["digest"])
     except (KeyError, TypeError, ValueError) as error:
         raise PayloadCorrupt(f"worker {first} has sent no start: {error!r}") from None
-    wants = model == replica.model and theirs != own
-    answer = torch.tensor([wants], dtype=torch.uint8, device="cpu")
+    wants = [model == replica.model and [each] != theirs[i : i + 1] for i, each in enumerate(own)]
+    answer = torch.tensor(wants, dtype=torch.uint8, device="cpu")
     await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
     check_model(model, replica.model, f"worker {first}")
-    for part, piece in enumerate(pieces if wants else ()):
+    for part, piece in enumerate(_wanted_pieces(tensors, wants)):
         await _take_start(ctx, first, part, piece)
 
 
-async def _give_start(ctx: Context, peer: int, head: Tensor, pieces: Sequence[Tensor]) -> None:
-    """Send a peer the header of the initial values, and the values if it asks for them."""
+def _wanted_pieces(tensors: Sequence[Tensor], wants: Sequence[int]) -> list[Tensor]:
+    return [piece for tensor in compress(tensors, wants) for piece in _pieces(tensor)]
+
+
+async def _give_start(ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Send a peer the header of the initial values, and the vectors that it asks for."""
     if not await send_until_delivered(ctx, peer, _START, head, CONTROL):
         return
     answer = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
     if answer is None or not answer.any():
         return
-    for part, piece in enumerate(pieces):
+    for part, piece in enumerate(_wanted_pieces(tensors, answer.reshape(-1).tolist())):
         if not await send_until_delivered(ctx, peer, _START._replace(phase=2, part=part), piece):
             return
 

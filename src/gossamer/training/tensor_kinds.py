@@ -79,7 +79,9 @@ def _meet(first: Tensor, second: Tensor) -> bool:
     if second.element_size() != size:
         return True
     start, stop = _span(first)
-    marks = torch.zeros((max(stop, _span(second)[1]) - start) // size, dtype=torch.bool)
+    marks = torch.zeros(
+        (max(stop, _span(second)[1]) - start) // size, dtype=torch.bool, device="cpu"
+    )
     marks.as_strided(first.shape, first.stride()).fill_(True)
     offset = (second.data_ptr() - start) // size
     return bool(marks.as_strided(second.shape, second.stride(), offset).any())

@@ -39,7 +39,7 @@ class Watched:
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
+class _Fingerprint:
     """The marks by which a value is compared with itself later."""
 
     storage: object  # type, device and sharding: another one means a cast or a move
@@ -61,7 +61,7 @@ class StateWatch:
         self._all_may_be_caches = all_may_be_caches
         self._model = model
         self._exchanged = frozenset(exchanged)
-        self._seen = {each.name: _seen(each.value) for each in self.values()}
+        self._seen = {each.name: _fingerprint(each.value) for each in self.values()}
         self._num_changes = Counter[str]()
 
     def values(self) -> Iterator[Watched]:
@@ -87,7 +87,7 @@ class StateWatch:
         """
         found = []
         for each in self.values():
-            before, now = self._seen.get(each.name), _seen(each.value)
+            before, now = self._seen.get(each.name), _fingerprint(each.value)
             self._seen[each.name] = now
             if before is not None and (before == now or before.storage != now.storage):
                 continue
@@ -99,14 +99,14 @@ class StateWatch:
         return found
 
 
-def _seen(value: object) -> _Seen:
+def _fingerprint(value: object) -> _Fingerprint:
     if not isinstance(value, Tensor):
-        return _Seen(None, None, _checksums(value))
+        return _Fingerprint(None, None, _checksums(value))
     if nn.parameter.is_lazy(value):
-        return _Seen(None, None, None)
+        return _Fingerprint(None, None, None)
     shape = None if value.is_nested else tuple(value.shape)
     storage = (type(value), value.dtype, value.device, getattr(value, "placements", None))
-    return _Seen(storage, shape, _checksums(value))
+    return _Fingerprint(storage, shape, _checksums(value))
 
 
 def _checksums(value: object) -> object:

@@ -13,6 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.testing._internal.two_tensor import TwoTensor
 
 import gossamer as gm
 from gossamer.cluster.join.engine import UserEngine
@@ -20,6 +21,7 @@ from gossamer.cluster.join.kept_state import KeptState
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError
+from gossamer.exporting import export_run
 from harnesses.joining import coordinator
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -108,9 +110,12 @@ def test_a_moving_average_continues_after_a_restart_as_in_plain_pytorch(tmp_path
             until=lambda run: run.steps_completed == 6,
             folder=tmp_path,
         )
+        export_run(tmp_path, tmp_path / "early")
         train(address, LOCAL_SGD, second, after=second.follow, folder=tmp_path)
     torch.testing.assert_close(second.state_dict(), plain.state_dict(), rtol=0, atol=0)
     assert len(told) == 1 and "'teacher.0.weight' and 4 other" in told[0]
+    early = load_file(tmp_path / "early/model.safetensors")
+    assert torch.equal(early["teacher.0.weight"], first.teacher[0].weight)
     saved = load_file(tmp_path / "worker-000/round-000004/worker.safetensors")
     assert not any("base" in name for name in saved)
 
@@ -211,6 +216,28 @@ def test_unusual_tensors_train_as_in_plain_pytorch_and_are_saved(tmp_path: Path)
     assert torch.equal(model[0].weight, plain[0].weight)
     saved = load_file(tmp_path / "worker-000/model/model.safetensors")
     assert torch.equal(saved["2.weight"], plain[2].weight)
+
+
+def test_only_an_adapter_is_sent_of_a_model_with_a_quantised_base(tmp_path: Path) -> None:
+    """Also at the start, where the workers' adapters differ."""
+
+    def work(worker: int) -> int:
+        model = network(seed=worker)
+        model.register_buffer("packed", torch.ones(200, 200, dtype=torch.int8))
+        model.register_buffer("scales", torch.ones(200, 200))
+        model.wrapped = nn.Parameter(TwoTensor(torch.ones(2), torch.ones(2)), requires_grad=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with gm.join(address, method=LOCAL_SGD, model=model, worker=worker) as run:
+            while not run.over:
+                take_step(model, optimizer, worker, run.steps_completed)
+                run.step()
+        return sum(run.summary["bytes_by_kind"].values())
+
+    with (
+        coordinator(tmp_path, LOCAL_SGD, workers=2, rounds=2, linger_s=0.0) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        assert max(threads.map(work, (0, 1))) < 200 * 200 / 10
 
 
 def test_channels_last_weights_keep_their_order_in_memory() -> None:
