@@ -10,6 +10,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
+from gossamer.utils.limits import GRAPH_WORKERS_MAX, check_limit
 from gossamer.utils.shell import print_note
 
 _MATRIX_SHOWN_MAX = 12  # workers
@@ -28,7 +29,8 @@ def topology(
         typer.Option(help="Rule for the weights of the edges: metropolis, uniform or laplacian."),
     ] = "metropolis",
     alpha: Annotated[
-        float, typer.Option(min=1e-9, help="Step size of the averaging, W = I - alpha Lambda.")
+        float,
+        typer.Option(min=1e-9, max=1e3, help="Step size of the averaging, W = I - alpha Lambda."),
     ] = 1.0,
     settings: Annotated[
         list[str] | None,
@@ -75,6 +77,7 @@ def topology(
 
         gossamer topology edges --workers 2 --edges graph.txt --weights laplacian --alpha 0.25
     """
+    check_limit(workers, GRAPH_WORKERS_MAX, "--workers: workers in a graph that is analysed")
     from gossamer.mixing.graphs import parse_weights
     from gossamer.mixing.topologies import mixing_graph, parse_topology
     from gossamer.report.graph_drawing import picture

@@ -27,6 +27,7 @@ from gossamer.plan.model import PlannedModel, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
+from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
@@ -115,7 +116,7 @@ class Question(Settings):
         gt=0, description="number of training tokens, over all sites", examples=["140B"]
     )
     sites: tuple[PlannedSite, ...] = Field(
-        min_length=2, max_length=256, description="the sites, two or more"
+        min_length=2, max_length=PLANNED_SITES_MAX, description="the sites, two or more"
     )
     network: Network = Field(
         description="the links: one for all, a list with that of each site, a matrix of rates, a "

@@ -8,6 +8,7 @@ from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
 from gossamer.plan.question import Question
 from gossamer.sim.network.links import Network
+from gossamer.utils.limits import PLAN_POINTS_MAX, check_limit
 from gossamer.utils.units import (
     format_count,
     parse_count,
@@ -56,6 +57,7 @@ def parse_sweep(text: str) -> tuple[str, list[float], list[str]]:
     if key not in _KINDS:
         raise ConfigError(f"--sweep {key!r}: cannot be swept; {nearest(key, _KINDS)}")
     parse, write = _KINDS[key]
+    check_limit(given.count(",") + 1, PLAN_POINTS_MAX, "--sweep: values")
     low, dots, high = given.partition("..")
     try:
         with units_needed():
