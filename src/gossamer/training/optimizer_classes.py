@@ -34,6 +34,12 @@ def own_optimizer(
             f"{reference}: {kind.__name__} computes the loss several times in a step, which is not "
             f"possible here; choose one whose step() needs no closure"
         )
+    if hasattr(kind, "train") and hasattr(kind, "eval"):
+        raise ConfigError(
+            f"{reference}: {kind.__name__} has other weights for evaluation than for training, and "
+            f"a recipe calls neither its train() nor its eval(); use it in your own loop, with "
+            f"`gm.join`"
+        )
     decays = any(group["weight_decay"] for group in groups)
     try:
         optimizer = kind(groups, lr=learning_rate)  # type: ignore[call-arg]  # the base has none

@@ -16,13 +16,9 @@ from torch import Tensor, nn
 
 from gossamer.training.fused_optimizers import FusedOptimizer, update_by_adamw, update_by_sgd
 from gossamer.training.layout import ParameterLayout, Slot, embeddings_of, merge
-from gossamer.training.optimizer_classes import own_optimizer
-from gossamer.training.plain_values import (
-    GroupNumbers,
-    is_in_group,
-    with_plain_values,
-    without_plain_values,
-)
+from gossamer.training.optimizer_classes import is_own, own_optimizer
+from gossamer.training.optimizer_state import OWN, Entries, OptimizerState
+from gossamer.training.plain_values import with_plain_values, without_plain_values
 from gossamer.training.settings import Training
 
 
@@ -69,8 +65,8 @@ class InnerOptimizer:
         self._gradient = gradient
         self._training = training
         self._pieces: list[nn.Parameter] = []
-        self._owners: list[Optimizer] = []  # of each piece
-        self._numbers: dict[Optimizer, GroupNumbers] = {}
+        self._states: list[OptimizerState] = []
+        self._is_own = is_own(training.optimizer)
         if not needs_shapes(training.optimizer):
             kind = _adamw if training.optimizer == "adamw" else _sgd
             bounds = [slice(0, num_decayed), slice(num_decayed, parameters.numel())]
@@ -88,7 +84,10 @@ class InnerOptimizer:
             self._add(_adamw, [self._flat(slices) for slices in decayed])
         else:
             of_kind = [[s for s in layout.slots if s.decay is decay] for decay in (True, False)]
-            self._add(_own, [self._shaped(slots) for slots in of_kind])
+            pieces = [self._shaped(slots) for slots in of_kind]
+            self._make_own = lambda: _own(_groups(pieces, training), training)
+            self._add(_own, pieces)
+            self._mark_points()
 
     def _piece(self, start: int, stop: int, shape: Sequence[int]) -> nn.Parameter:
         piece = nn.Parameter(self._parameters[start:stop].view(shape))
@@ -103,57 +102,51 @@ class InnerOptimizer:
 
     def _add(self, build: Build, pieces: Sequence[list[nn.Parameter]]) -> None:
         """Add an optimizer for pieces with weight decay, and for others without."""
-        decays = (self._training.weight_decay, 0.0)
-        groups: list[dict[str, Any]] = [
-            {"params": group, "weight_decay": decay}
-            for group, decay in zip(pieces, decays, strict=True)
-            if group
-        ]
+        groups = _groups(pieces, self._training)
         if groups:
-            optimizer = build(groups, self._training)
-            own = [piece for group in pieces for piece in group]
-            self._pieces += own
-            self._owners += [optimizer] * len(own)
-            self._numbers[optimizer] = GroupNumbers(optimizer)
+            self._pieces += [piece for group in pieces for piece in group]
+            self._states.append(OptimizerState(build(groups, self._training)))
 
     def step(self, learning_rate: float) -> None:
         """Do one update with the present gradient."""
-        for optimizer in self._numbers:
-            for group in optimizer.param_groups:
+        for state in self._states:
+            state.points.follow()
+            for group in state.optimizer.param_groups:
                 group["lr"] = learning_rate
-            optimizer.step()
+            state.optimizer.step()
+        self._mark_points()
+
+    def _mark_points(self) -> None:
+        """Remember where the weights are: a method may move them before any step."""
+        for state in self._states if self._is_own else ():  # the others have no points
+            state.points.observe()
+            state.points.mark()
 
     def state_tensors(self) -> dict[str, Tensor]:
         """Return the moments and counters by name, not copied; empty before the first step."""
-        counted = {
-            piece: changed
-            for numbers in self._numbers.values()
-            for piece, changed in numbers.by_parameter().items()
-        }
+        names: dict[Tensor | str, int] = {piece: i for i, piece in enumerate(self._pieces)}
         named = {
-            f"{index}.{key}": value
-            for index, (piece, optimizer) in enumerate(zip(self._pieces, self._owners, strict=True))
-            for key, value in {**optimizer.state[piece], **counted[piece]}.items()
+            f"{names.get(owner, OWN)}.{key}": value
+            for state in self._states
+            for owner, entries in state.read().items()
+            for key, value in entries.items()
         }
         return with_plain_values(named)
 
     def load_state_tensors(self, tensors: dict[str, Tensor], *, copy: bool = True) -> None:
         """See `KeepsMoments.load_state_tensors`."""
-        for optimizer in self._numbers:
-            optimizer.state.clear()
-        counted: dict[Tensor, dict[str, float]] = {piece: {} for piece in self._pieces}
+        if not tensors and self._is_own:  # its constructor may make a part of its state
+            self._states = [OptimizerState(self._make_own())]
+            self._mark_points()
+            return
+        given: Entries = {}
         for name, value in without_plain_values(tensors).items():
             index, _, key = name.partition(".")
-            piece, optimizer = self._pieces[int(index)], self._owners[int(index)]
-            if is_in_group(key):
-                counted[piece][key] = value
-            elif isinstance(value, Tensor):
-                own = value.clone() if copy else value
-                optimizer.state[piece][key] = own.to(_device_of_state(key, piece, optimizer))
-            else:
-                optimizer.state[piece][key] = value
-        for numbers in self._numbers.values():
-            numbers.load(counted)
+            own = value.clone() if copy and isinstance(value, Tensor) else value
+            given.setdefault(self._pieces[int(index)] if index else OWN, {})[key] = own
+        for state in self._states:
+            owners: list[Tensor | str] = [OWN, *state.parameters()]
+            state.load({owner: given[owner] for owner in owners if owner in given})
 
 
 Optimizer = torch.optim.Optimizer | FusedOptimizer
@@ -180,12 +173,9 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
     )
 
 
-def _device_of_state(key: str, piece: nn.Parameter, optimizer: Optimizer) -> torch.device:
-    """Return the device of a state: for step counts the CPU, unless a fused kernel reads them."""
-    group = next(g for g in optimizer.param_groups if any(p is piece for p in g["params"]))
-    if key == "step" and not (group.get("fused") or group.get("capturable")):
-        return torch.device("cpu")
-    return piece.device
+def _groups(pieces: Sequence[list[nn.Parameter]], training: Training) -> list[dict[str, Any]]:
+    decays = zip(pieces, (training.weight_decay, 0.0), strict=True)
+    return [{"params": group, "weight_decay": decay} for group, decay in decays if group]
 
 
 def _sgd(groups: list[dict[str, Any]], training: Training) -> FusedOptimizer:

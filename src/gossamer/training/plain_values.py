@@ -1,75 +1,81 @@
-"""Stores an optimizer's numbers and texts as JSON in one tensor, next to its other tensors.
-
-Some optimizers, such as Schedule-Free and Prodigy, also keep counters in their parameter groups.
-"""
+"""Stores nested values as named tensors, and their numbers and texts as JSON in one more."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any, Protocol
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
 
 _PLAIN = "plain"  # name of that tensor
-_IN_GROUP = "group:"  # before the names of numbers of a parameter's group
-SCHEDULED = ("lr", "momentum", "betas")  # values of an optimizer's groups that schedulers set
+_INSIDE = "/"  # between the keys of nested values
+_KIND = "#"  # key of a container's name in `_BUILDERS`; its parts have numbers as keys
+
+_BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
+    "list": list,
+    "tuple": tuple,
+    "size": torch.Size,
+    "dict": dict,
+    "deque": lambda parts: deque(parts[1:], parts[0]),
+    "dtype": lambda parts: getattr(torch, parts[0]),
+    "sparse": lambda parts: torch.sparse_coo_tensor(*parts, check_invariants=True).coalesce(),
+}
 
 
-class HasGroups(Protocol):
-    """An optimizer with parameter groups."""
+def flattened(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the dense tensors and plain values in a value, with names such as "outer/inner".
 
-    param_groups: list[dict[str, Any]]
-
-
-class GroupNumbers:
-    """The numbers in an optimizer's groups that its steps change, such as counters.
-
-    They have changed since this object was made, and are no part of a schedule.
+    A value of an unknown type is yielded as it is.
     """
-
-    def __init__(self, optimizer: HasGroups) -> None:
-        self._optimizer = optimizer
-        self._first = [_numbers(group) for group in optimizer.param_groups]
-
-    def by_parameter(self) -> dict[Tensor, dict[str, float]]:
-        """Return the changed numbers of each parameter's group, by names for `load`."""
-        found: dict[Tensor, dict[str, float]] = {}
-        for index, group in enumerate(self._optimizer.param_groups):
-            first = self._first[index] if index < len(self._first) else {}
-            now = _numbers(group)
-            changed = {_IN_GROUP + name: now[name] for name in now if now[name] != first.get(name)}
-            found |= dict.fromkeys(group["params"], changed)
-        return found
-
-    def load(self, given: Mapping[Tensor, Mapping[str, float]]) -> None:
-        """Set the numbers that `by_parameter` has returned, and the others to their first values.
-
-        Flags stay as they are unless given: the loop sets them, such as Schedule-Free's
-        `train_mode`.
-        """
-        for group, first in zip(self._optimizer.param_groups, self._first, strict=False):
-            group.update({name: n for name, n in first.items() if not isinstance(n, bool)})
-        for group in self._optimizer.param_groups:
-            for parameter in group["params"]:
-                for name, value in given.get(parameter, {}).items():
-                    group[name.removeprefix(_IN_GROUP)] = value
+    parts: list[Any]
+    if isinstance(value, Mapping) and value and all(map(_is_name, value)):
+        for key, part in value.items():
+            yield from flattened(f"{name}{_INSIDE}{key}", part)
+        return
+    if isinstance(value, Mapping) and all(map(is_plain, value)):
+        kind, parts = "dict", list(value.items())
+    elif isinstance(value, Tensor) and value.is_sparse:
+        whole = value.coalesce()
+        kind, parts = "sparse", [whole.indices(), whole.values(), whole.shape]
+    elif isinstance(value, deque):
+        kind, parts = "deque", [value.maxlen, *value]
+    elif isinstance(value, torch.dtype):
+        kind, parts = "dtype", [str(value).removeprefix("torch.")]
+    elif type(value) in (list, tuple, torch.Size):
+        kind, parts = type(value).__name__.lower(), list(value)
+    else:
+        yield name, value.item() if isinstance(value, np.generic) else value
+        return
+    yield f"{name}{_INSIDE}{_KIND}", kind
+    for index, part in enumerate(parts):
+        yield from flattened(f"{name}{_INSIDE}{index}", part)
 
 
-def is_in_group(name: str) -> bool:
-    """Return whether a name is of a number in a group, as `GroupNumbers` gives them."""
-    return name.startswith(_IN_GROUP)
+def nested(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that `flattened` has taken apart, by their names."""
+    found: dict[str, Any] = {}
+    inside: dict[str, dict[str, Any]] = {}
+    for name, value in entries.items():
+        key, is_nested, rest = name.partition(_INSIDE)
+        if is_nested:
+            inside.setdefault(key, {})[rest] = value
+        else:
+            found[key] = value
+    for key, own in inside.items():
+        found[key] = parts = nested(own)
+        if (kind := parts.pop(_KIND, None)) is not None:
+            found[key] = _BUILDERS[kind]([parts[str(index)] for index in range(len(parts))])
+    return found
 
 
-def _numbers(group: Mapping[str, Any]) -> dict[str, float]:
-    return {
-        name: value
-        for name, value in group.items()
-        if isinstance(value, int | float) and name not in (*SCHEDULED, "initial_lr")
-    }
+def _is_name(key: object) -> bool:
+    return isinstance(key, str) and set(key).isdisjoint((".", _INSIDE, _KIND))
 
 
 def is_plain(value: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from threading import get_ident
@@ -13,14 +14,18 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gossamer.cluster.join.site import ALONE, Site, named_parameters, whole_of
 from gossamer.errors import ConfigError
-from gossamer.training.plain_values import (
+from gossamer.training.optimizer_state import (
+    OWN,
     SCHEDULED,
-    GroupNumbers,
+    Entries,
+    OptimizerState,
     is_in_group,
-    is_plain,
-    with_plain_values,
-    without_plain_values,
+    layers_of,
 )
+from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
+from gossamer.training.weight_points import is_ordinary, sample_of
+
+ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
 
 
 class KeepsSchedule(Protocol):
@@ -42,6 +47,9 @@ class UserOptimizer:
     Args:
         model: gives the names of the parameters. Optimizers number them by groups, which may differ
             between workers; only parameters that are not in the model are named by their number.
+        master_weights: returns copies of the weights that are updated without this object.
+
+    Raises `ConfigError` for optimizers that cannot take part, such as DeepSpeed's.
     """
 
     def __init__(
@@ -49,11 +57,20 @@ class UserOptimizer:
         *optimizers: torch.optim.Optimizer,
         model: nn.Module | None = None,
         site: Site = ALONE,
+        master_weights: Callable[[], Mapping[str, Tensor]] | None = None,
     ) -> None:
         self.optimizers = tuple(inner for given in optimizers for inner in _contained(given))
         self._model = model
         self._site = site
-        self._numbers = [GroupNumbers(optimizer) for optimizer in self.optimizers]
+        for optimizer in self.optimizers:
+            _check_optimizer(optimizer, site)
+        self._states = [OptimizerState(optimizer) for optimizer in self.optimizers]
+        self._points = [state.points for state in self._states if state.points.is_watched]
+        if master_weights is not None:
+            for points in self._points:
+                points.moved_by_others = lambda: master_weights().values()
+        self._num_steps = 0
+        self._num_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
         self._is_unsendable = False  # the state cannot be sent
 
     @property
@@ -61,24 +78,39 @@ class UserOptimizer:
         """Return the learning rate of the first group; 0 if the optimizer chooses it itself."""
         return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
 
+    def stepped(self) -> None:
+        """Look for points in weight space after steps 1, 2, 4, ...: later they may be far away."""
+        self._num_steps += 1
+        if self._num_steps.bit_count() == 1:
+            for points in self._points:
+                points.observe()
+
+    def mark_points(self) -> None:
+        """Remember the weights before the method gets them; see `WeightPoints`."""
+        for points in self._points:
+            points.observe()
+            found = {"kinds": sorted(points.kinds)}
+            points.kinds = set(self._site.broadcast(found.copy)["kinds"])
+            points.mark()
+
+    def move_points(self) -> None:
+        """Move the points by as much as the method has moved the weights."""
+        for points in self._points:
+            points.follow()
+
     def _values(self) -> Iterator[tuple[str, str, Any]]:
         """Yield optimizer, name and value of each entry in their states.
 
         A name is "parameter.key", with the prefix "1:" for the second optimizer, and so on. See
-        `_entries` for mappings.
+        `OptimizerState` for the keys.
         """
-        trained = self._trained()
-        for number, optimizer in enumerate(self.optimizers):
+        for number, (state, trained) in enumerate(zip(self._states, self._trained(), strict=True)):
             prefix = f"{number}:" if number else ""
-            names = dict(enumerate(trained[number]))
-            counted = self._numbers[number].by_parameter()
-            states = [
-                *((names.get(i, i), kept) for i, kept in optimizer.state_dict()["state"].items()),
-                *((name, counted[parameter]) for name, parameter in trained[number].items()),
-            ]
-            for name, state in states:
-                for key, value in _entries(state):
-                    yield type(optimizer).__name__, f"{prefix}{name}.{key}", value
+            names: dict[Tensor | str, str] = {own: name for name, own in trained.items()}
+            for owner, entries in state.read().items():
+                for key, value in entries.items():
+                    name = f"{prefix}{names.get(owner, OWN)}.{key}"
+                    yield type(state.optimizer).__name__, name, value
 
     def _named(self) -> dict[str, nn.Parameter]:
         return {} if self._model is None else named_parameters(self._model)
@@ -86,11 +118,10 @@ class UserOptimizer:
     def _trained(self) -> list[dict[str, Tensor]]:
         """Return the parameters of each optimizer by name, in the order of its own numbers."""
         names = {id(parameter): name for name, parameter in reversed(self._named().items())}
-        trained = []
-        for optimizer in self.optimizers:
-            own = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-            trained.append({names.get(id(p), str(index)): p for index, p in enumerate(own)})
-        return trained
+        return [
+            {names.get(id(p), str(index)): p for index, p in enumerate(state.parameters())}
+            for state in self._states
+        ]
 
     def unknown(self) -> list[str]:
         """Return the names of the model's trained parameters that no optimizer has."""
@@ -98,38 +129,49 @@ class UserOptimizer:
         return [n for n, own in self._named().items() if own.requires_grad and id(own) not in known]
 
     def check(self) -> None:
-        """Warn once if the state is more than tensors and plain values, and cannot be sent."""
+        """Warn once of a state that cannot be sent, or that a new process could not load."""
+        for index, optimizer in enumerate(self.optimizers):
+            if len(optimizer.param_groups) > self._num_groups[index]:
+                self._num_groups[index] = len(optimizer.param_groups)
+                _warn(
+                    f"{type(optimizer).__name__} has got another group of parameters since "
+                    f"`gm.join`, and a worker that joins or returns without it is refused. "
+                    f"{_ADD_EARLY}"
+                )
         if self._is_unsendable:
             return
-        unsendable = [
-            f"{optimizer} keeps {name.rpartition('.')[2]!r} as {type(value).__name__}"
-            for optimizer, name, value in self._values()
-            if not _is_ordinary(value) and not is_plain(value)
+        values = list(self._values())
+        faults = [
+            f"{optimizer} keeps {name.rpartition('.')[2]!r} as {type(value).__name__}, which is "
+            f"neither an ordinary tensor nor a plain value, and"
+            for optimizer, name, value in values
+            if not is_ordinary(value) and not is_plain(value)
         ]
-        self._is_unsendable = self._site.sum([len(unsendable)])[0] > 0
-        if unsendable:
-            warnings.warn(
-                f"{unsendable[0]}, which is neither an ordinary tensor nor a plain value, and "
-                f"cannot be saved or sent: a worker that joins or returns begins with a fresh "
-                f"optimizer",
-                stacklevel=5,  # the caller of `Run.step`
+        if self._site.size > 1 and _differs(self._site, _summary(values)):
+            faults.append(
+                f"{type(self.optimizers[0]).__name__} has another state on each process of this "
+                f"site, though not by `fully_shard`, so that it"
+            )
+        self._is_unsendable = self._site.sum([len(faults)])[0] > 0
+        if faults:
+            _warn(
+                f"{faults[0]} cannot be saved or sent: a worker that joins or returns begins with "
+                f"a fresh optimizer"
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
         """Return moments and counters, not copied; of a site on its first process (`whole_of`).
 
-        The result is empty if `check` has warned.
+        The result is empty if `check` has warned that they cannot be sent.
         """
+        if self._site.size > 1:  # its processes must have the same tensors to combine
+            self.check()
         if self._is_unsendable:
             return {}
-        kept = {name: value for _, name, value in self._values()}
-        tensors = {name: value for name, value in kept.items() if isinstance(value, Tensor)}
-        own_forms = repr(forms_of(tensors))
-        differs = own_forms != self._site.broadcast(lambda: {"forms": own_forms})["forms"]
-        is_alike = not self._site.sum([differs])[0]  # otherwise the first process's state counts
-        for name, value in tensors.items():
-            if is_alike or hasattr(value, "to_local"):
-                kept[name] = whole_of(self._site, value)
+        kept = {
+            name: whole_of(self._site, value) if isinstance(value, Tensor) else value
+            for _, name, value in sorted(self._values(), key=lambda entry: entry[1])
+        }
         self._site.meet()
         return with_plain_values(kept)
 
@@ -157,10 +199,8 @@ class UserOptimizer:
             like = trained[number].get(of) if number < len(trained) else None
             named[name] = self._site.hold(value, torch.Size(shape), like)
         named = without_plain_values(named)
-        states: list[dict[int | str, dict[str, Any]]] = [{} for _ in self.optimizers]
-        counted: dict[Tensor, dict[str, float]] = {}
-        indices = [{name: index for index, name in enumerate(own)} for own in trained]
-        known = set(self._named()).union(*indices)
+        states: list[Entries] = [{} for _ in self.optimizers]
+        known = set(self._named()).union(*trained)
         for name, value in named.items():
             number, of, key = _parts(name)
             if number >= len(states):
@@ -168,25 +208,70 @@ class UserOptimizer:
                     f"the state that this worker copies is of {number + 1} optimizers, "
                     f"and `optimizer=` has {len(states)}; pass the same on all workers"
                 )
-            if of in known and of not in indices[number]:
+            if of in known and of not in trained[number]:
                 raise ConfigError(
                     f"the state that this worker copies has {of!r} in optimizer {number}, "
                     f"which does not train it here; pass the same to `optimizer=` on all workers, "
-                    f"in the same order"
+                    f"in the same order. {_ADD_EARLY}"
                 )
-            if is_in_group(key):
-                if of in trained[number]:
-                    counted.setdefault(trained[number][of], {})[key] = value
-                continue
-            index = indices[number].get(of, int(of) if of.isdecimal() else of)
-            state = states[number].setdefault(index, {})
-            *outer, key = key.split(_INSIDE)
-            for part in outer:
-                state = state.setdefault(part, {})
-            state[key] = value
-        for optimizer, given, numbers in zip(self.optimizers, states, self._numbers, strict=True):
-            numbers.load(counted)
-            optimizer.load_state_dict({**optimizer.state_dict(), "state": given})
+            if of in trained[number] or of == OWN or not is_in_group(key):
+                states[number].setdefault(trained[number].get(of, of), {})[key] = value
+        for state, given in zip(self._states, states, strict=True):
+            state.load(given)
+
+
+_ADD_EARLY = "Call `add_param_group` before `gm.join`, with a rate of 0 until the group is trained"
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, stacklevel=6)  # the caller of `Run.step`
+
+
+def check_not_deepspeed(given: object) -> None:
+    """Raise `ConfigError` for DeepSpeed's engine, and for the optimizers that it wraps others in."""
+    if any(kind.__module__.startswith("deepspeed.runtime.") for kind in type(given).__mro__):
+        raise ConfigError(
+            f"{type(given).__name__}: DeepSpeed is not supported, as it keeps the weights and the "
+            f"optimizer's state in flat partitions of its own; train without it, and to save "
+            f"memory use `torch.distributed.fsdp.fully_shard` (FSDP2) with `site=`"
+        )
+
+
+def _check_optimizer(optimizer: torch.optim.Optimizer, site: Site) -> None:
+    """Raise `ConfigError` for what is no optimizer, or divides the parameters over the site."""
+    name = type(optimizer).__name__
+    check_not_deepspeed(optimizer)
+    if not hasattr(optimizer, "param_groups"):
+        raise ConfigError(
+            f"optimizer: {name} has no `param_groups`; give a `torch.optim.Optimizer`, or a list "
+            f"of them"
+        )
+    layers = layers_of(optimizer)
+    for layer in layers:
+        check_not_deepspeed(layer)
+    if site.size == 1:
+        return
+    for layer in reversed(layers):
+        if hasattr(layer, "consolidate_state_dict"):  # as ZeRO of PyTorch and of FairScale
+            raise ConfigError(
+                f"{type(layer).__name__} divides its state over the processes of this site, so "
+                f"that it can be neither saved nor sent to a worker that joins; use the optimizer "
+                f"that it wraps, and to save memory `torch.distributed.fsdp.fully_shard` (FSDP2)"
+            )
+
+
+def _summary(values: Sequence[tuple[str, str, Any]]) -> tuple[str, float]:
+    """Return the forms of a state's tensors, and the size of those that each process has whole."""
+    tensors = {name: value for _, name, value in values if is_ordinary(value)}
+    wholes = [sample_of(own) for own in tensors.values() if not hasattr(own, "to_local")]
+    return repr(sorted(forms_of(tensors))), sum(float(own.abs().sum()) for own in wholes)
+
+
+def _differs(site: Site, summary: tuple[str, float]) -> bool:
+    """Return whether a `_summary` is another one on any process of the site."""
+    forms, size = site.broadcast(lambda: {"summary": summary})["summary"]
+    is_apart = math.isfinite(size) and not math.isclose(size, summary[1], rel_tol=ALIKE)
+    return site.sum([forms != summary[0] or is_apart])[0] > 0
 
 
 def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
@@ -199,22 +284,6 @@ def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     return inner if is_container else [optimizer]
 
 
-_INSIDE = "/"  # between the keys of nested mappings
-
-
-def _entries(state: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the keys and values of a parameter's state.
-
-    Mappings that contain tensors are yielded entry by entry, with keys such as "outer/inner":
-    bitsandbytes has one with all that its quantised moments need.
-    """
-    for key, value in state.items():
-        if isinstance(value, Mapping) and not is_plain(value):
-            yield from ((f"{key}{_INSIDE}{inner}", entry) for inner, entry in _entries(value))
-        else:
-            yield key, value
-
-
 Form = tuple[str, Sequence[int], str]
 """Name, shape and dtype of a tensor, in JSON's types."""
 
@@ -222,16 +291,6 @@ Form = tuple[str, Sequence[int], str]
 def forms_of(tensors: Mapping[str, Tensor]) -> list[Form]:
     """Return the forms of `tensors`, which all processes of a site need to load them."""
     return [(n, list(t.shape), str(t.dtype).partition(".")[2]) for n, t in tensors.items()]
-
-
-def _is_ordinary(value: object) -> bool:
-    """Return whether a value is a tensor that its elements describe completely.
-
-    PyTorch asks subclasses that consist of several tensors, such as quantised moments with their
-    scales, for `__tensor_flatten__`.
-    """
-    local = value.to_local() if hasattr(value, "to_local") else value
-    return isinstance(local, Tensor) and not hasattr(local, "__tensor_flatten__")
 
 
 def _parts(name: str) -> tuple[int, str, str]:
