@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import (
     ColwiseParallel,
     RowwiseParallel,
@@ -36,6 +37,7 @@ from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from harnesses.joining import PATIENCE_S
+from harnesses.optimizers import Lookahead
 
 METHOD = gm.LocalSGD(inner_steps=2)
 
@@ -95,6 +97,39 @@ def moments_move_to_another_site(address: str) -> None:
         step(model, *both, seed=9)
     for parameter, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(parameter.to_local(), other.to_local())
+    site.close()
+
+
+def sharded_points_move_with_the_weights_at_another_site(address: str) -> None:
+    site = GroupSite(dist.group.WORLD)
+    models = [sharded() for _ in range(2)]
+    optimizers = [Lookahead(model.parameters(), 0.01) for model in models]
+    donor, joiner = (UserOptimizer(optimizer, site=site) for optimizer in optimizers)
+    for seed in range(4):  # the slow weights are the weights then
+        step(models[0], optimizers[0], seed=seed)
+    donor.mark_points()
+    state = donor.state_tensors()
+    forms = site.broadcast(lambda: {"forms": forms_of(state)})["forms"]
+    joiner.load_state_tensors(state if site.speaks else {}, forms=forms)
+    joiner.move_points()
+    for parameter in models[1].parameters():
+        slow = optimizers[1].state[parameter]["slow"]
+        torch.testing.assert_close(slow.to_local(), parameter.to_local())
+    site.close()
+
+
+def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
+    """The second optimizer has each parameter's moments on one process, as distributed Muon."""
+    model = nn.Linear(3, 1)
+    zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD)
+    with pytest.raises(ConfigError, match=r"^ZeroRedundancyOptimizer divides .*fully_shard"):
+        join(address, model, optimizer=zero)
+    site, optimizer = GroupSite(dist.group.WORLD), torch.optim.SGD(model.parameters())
+    for parameter in (model.weight, [model.weight, model.bias][dist.get_rank()]):
+        optimizer.state.clear()
+        optimizer.state[parameter]["part"] = torch.full((2,), 1.0 + dist.get_rank())
+        with pytest.warns(UserWarning, match="SGD has another state on each process of this site"):
+            assert UserOptimizer(optimizer, site=site).state_tensors() == {}
     site.close()
 
 
@@ -234,6 +269,8 @@ def models_that_do_not_fit_are_refused(address: str) -> None:
 
 CHECKS = (
     moments_move_to_another_site,
+    sharded_points_move_with_the_weights_at_another_site,
+    a_state_that_is_divided_otherwise_is_refused_or_named,
     values_reach_a_model_after_an_evaluation,
     values_reach_layers_that_are_cut_in_any_direction,
     data_parallel_processes_train_to_the_end,

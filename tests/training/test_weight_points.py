@@ -1,0 +1,76 @@
+"""An optimizer that a recipe names continues from where a method has put the weights."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor
+
+from gossamer.errors import ConfigError
+from gossamer.training.layout import ParameterLayout, Slot
+from gossamer.training.optimizer_classes import check_optimizer
+from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.settings import Training
+from gossamer.training.weight_points import WeightPoints
+
+DRAWN = torch.randn(14, 24, generator=torch.Generator().manual_seed(0))
+START, SHIFT, GRADIENTS = DRAWN[0], DRAWN[1], DRAWN[2:]
+LAYOUT = ParameterLayout(
+    (Slot("a", (4, 4), 0, torch.float32, decay=True), Slot("b", (8,), 16, torch.float32, False))
+)
+
+
+class Replica:
+    def __init__(self, kind: str) -> None:
+        self.weights, self.gradient = START.clone(), torch.zeros(24)
+        training = Training(optimizer=f"harnesses.optimizers:{kind}", weight_decay=0.0)
+        self.optimizer = InnerOptimizer(self.weights, self.gradient, 16, training, layout=LAYOUT)
+
+    def train(self, gradients: Tensor) -> Tensor:
+        for gradient in gradients:
+            self.gradient.copy_(gradient)
+            self.optimizer.step(0.05)
+        return self.weights
+
+
+@pytest.mark.parametrize("kind", ["Lookahead", "LateLookahead", "DualAveraging", "InGroups"])
+def test_moved_weights_move_the_rest_of_the_path_also_after_a_restart(kind: str) -> None:
+    """The gradients do not depend on the weights, so the same steps must follow."""
+    moved, restarted = Replica(kind), Replica(kind)
+    moved.train(GRADIENTS[:7]).add_(SHIFT)
+    restarted.optimizer.load_state_tensors(moved.optimizer.state_tensors())
+    restarted.weights.copy_(moved.weights)
+    torch.testing.assert_close(moved.train(GRADIENTS[7:]), Replica(kind).train(GRADIENTS) + SHIFT)
+    assert torch.equal(restarted.train(GRADIENTS[7:]), moved.weights)
+    moved.optimizer.load_state_tensors({})
+    moved.weights.copy_(START)
+    assert torch.equal(moved.train(GRADIENTS), Replica(kind).train(GRADIENTS))
+
+
+def test_ones_beside_the_weights_of_normalisations_are_no_point() -> None:
+    class Scaled(torch.optim.SGD):
+        pass
+
+    parameters = [torch.ones(8), torch.ones(8), START.clone()]
+    optimizer = Scaled(parameters)
+    for parameter in parameters:
+        optimizer.state[parameter] = {
+            "scale": torch.ones_like(parameter),
+            "moment": GRADIENTS[0, : len(parameter)].clone(),
+            "copy": parameter.clone(),
+            "itself": parameter.data,
+        }
+    points = WeightPoints([optimizer])
+    points.observe()
+    assert points.kinds == {"0 state copy"}
+
+
+class WithModes(torch.optim.SGD):
+    def train(self) -> None: ...
+
+    def eval(self) -> None: ...
+
+
+def test_an_optimizer_with_other_weights_for_evaluation_is_refused_in_a_recipe() -> None:
+    with pytest.raises(ConfigError, match=r"WithModes has other weights for evaluation.*gm.join"):
+        check_optimizer(f"{__file__}:WithModes", 0.0)
