@@ -19,6 +19,7 @@ from gossamer.cluster.join.optimizer import (
     UserMoments,
     UserOptimizer,
     UserSchedule,
+    check_not_deepspeed,
 )
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
@@ -141,11 +142,14 @@ class UserEngine:
         state_on: StateOn = "auto",
     ) -> UserEngine:
         """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
+        check_not_deepspeed(model)
         optimizers, schedulers = _each(optimizer), _each(scheduler)
         state = None
         schedule = None
         if optimizers:
-            state = UserOptimizer(*optimizers, model=unwrapped(model, site), site=site)
+            state = UserOptimizer(
+                *optimizers, model=unwrapped(model, site), site=site, master_weights=master_weights
+            )
         if schedulers:
             if state is None:
                 raise ConfigError(
@@ -266,6 +270,8 @@ class UserEngine:
         self._kept = KeptState(self.values.model, self.site, self.values.names, self._warnings)
         self.replica.kept_numel_max = self._kept.numel_max
         self._steps = StepCheck()
+        if self.optimizer is not None:
+            self.optimizer.mark_points()
         finish_queued(self.values.device)
         self.site.meet()
 
@@ -345,6 +351,7 @@ class UserEngine:
         replica.samples_completed += num_samples
         if self.optimizer is not None:
             replica.learning_rate = self.optimizer.learning_rate
+            self.optimizer.stepped()
         if isinstance(loss, Tensor):
             # Losses on a device are added there: reading one would wait for all of its work.
             loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
@@ -454,11 +461,14 @@ class UserEngine:
         self.values.give(self._written)
         self._written = set()
         self.replica.steps_completed = command["steps_completed"]
+        if self.optimizer is not None:
+            self.optimizer.move_points()
         if self._moments is not None and command["moments"] is not None:
             assert self.optimizer is not None
             # The optimizer moves moments to their parameters' device; step counts stay on the host.
             given = {name: to_host(value) for name, value in self._moments.taken().items()}
             self.optimizer.load_state_tensors(given, copy=False, forms=command["moments"])
+            self.optimizer.move_points()  # from the weights that they were saved with
         if self._schedule is not None and command["schedule"] is not None:
             self._schedule.load(command["schedule"])
             self._own_schedule = self.replica.schedule
@@ -484,6 +494,8 @@ class UserEngine:
 
     def _end_turn(self) -> None:
         """Return the changed state and the losses of the steps to the network thread."""
+        if self.optimizer is not None:
+            self.optimizer.mark_points()
         if self._left > 0 and not self._is_overwritten:
             self._turns.answer(Stopped())
             return
