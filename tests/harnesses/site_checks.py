@@ -20,7 +20,6 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import (
     ColwiseParallel,
     RowwiseParallel,
@@ -120,6 +119,9 @@ def sharded_points_move_with_the_weights_at_another_site(address: str) -> None:
 
 def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
     """The second optimizer has each parameter's moments on one process, as distributed Muon."""
+    with warnings.catch_warnings(action="ignore"):  # of its own use of `torch.jit`
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
     model = nn.Linear(3, 1)
     zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD)
     with pytest.raises(ConfigError, match=r"^ZeroRedundancyOptimizer divides .*fully_shard"):

@@ -83,7 +83,9 @@ class OptimizerState:
         for number, (layer, has_state, has_groups) in enumerate(self._shares()):
             for owner, own in layer.read(has_state=has_state, has_groups=has_groups).items():
                 if own:
-                    found.setdefault(owner, {}).update({f"{_LAYER}{number}": own} if number else own)
+                    found.setdefault(owner, {}).update(
+                        {f"{_LAYER}{number}": own} if number else own
+                    )
         if self.points.kinds:
             found.setdefault(OWN, {})[_POINTS] = sorted(self.points.kinds)
             outside = self.points.in_attributes()

@@ -84,9 +84,8 @@ class InnerOptimizer:
             self._add(_adamw, [self._flat(slices) for slices in decayed])
         else:
             of_kind = [[s for s in layout.slots if s.decay is decay] for decay in (True, False)]
-            pieces = [self._shaped(slots) for slots in of_kind]
-            self._make_own = lambda: _own(_groups(pieces, training), training)
-            self._add(_own, pieces)
+            self._own_pieces = [self._shaped(slots) for slots in of_kind]
+            self._add(_own, self._own_pieces)
             self._mark_points()
 
     def _piece(self, start: int, stop: int, shape: Sequence[int]) -> nn.Parameter:
@@ -136,7 +135,8 @@ class InnerOptimizer:
     def load_state_tensors(self, tensors: dict[str, Tensor], *, copy: bool = True) -> None:
         """See `KeepsMoments.load_state_tensors`."""
         if not tensors and self._is_own:  # its constructor may make a part of its state
-            self._states = [OptimizerState(self._make_own())]
+            groups = _groups(self._own_pieces, self._training)
+            self._states = [OptimizerState(_own(groups, self._training))]
             self._mark_points()
             return
         given: Entries = {}

@@ -24,7 +24,9 @@ _BUILDERS: dict[str, Callable[[list[Any]], Any]] = {
     "dict": dict,
     "deque": lambda parts: deque(parts[1:], parts[0]),
     "dtype": lambda parts: getattr(torch, parts[0]),
-    "sparse": lambda parts: torch.sparse_coo_tensor(*parts, check_invariants=True).coalesce(),
+    "sparse": lambda parts: torch.sparse_coo_tensor(
+        *parts, device=parts[1].device, check_invariants=True
+    ).coalesce(),
 }
 
 

@@ -97,12 +97,14 @@ class WeightPoints:
             return {}
         groups = [group for layer in self._layers for group in layer.param_groups]
         parameters = [parameter for group in groups for parameter in group["params"]]
-        seen = {_memory(tensor) for tensor in (*parameters, *self.moved_by_others())}
+        others = filter(is_ordinary, (*parameters, *self.moved_by_others()))
+        seen = set(map(_memory, others))
         found: dict[str, Pairs] = {}
         for place, value, scope in self._places():
             for kind, parameter, tensor in _owned(place, value, scope):
-                fits = _local(tensor).numel() == _local(parameter).numel() > 0
-                if fits and _memory(tensor) not in seen:
+                size = _local(tensor).numel()  # 0 on a process of a site that has no row of it
+                fits = tensor.numel() == parameter.numel() and size == _local(parameter).numel()
+                if fits and (not size or _memory(tensor) not in seen):
                     seen.add(_memory(tensor))
                     found.setdefault(kind, []).append((parameter, tensor))
         return found
@@ -162,6 +164,9 @@ def _are_near(pairs: Pairs) -> bool:
     Tensors of equal values say little: zeros may be the start of anything, and ones are near the
     weights of any normalisation. They count only if there are no others.
     """
+    pairs = [pair for pair in pairs if _local(pair[0]).numel()]
+    if not pairs:
+        return False
     rows = []
     for pair in pairs if len(pairs) <= 2 * COMPARED else pairs[:COMPARED] + pairs[-COMPARED:]:
         weights, own = (sample_of(tensor).to(pairs[0][0].device) for tensor in pair)

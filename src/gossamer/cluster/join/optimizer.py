@@ -228,7 +228,7 @@ def _warn(message: str) -> None:
 
 
 def check_not_deepspeed(given: object) -> None:
-    """Raise `ConfigError` for DeepSpeed's engine, and for the optimizers that it wraps others in."""
+    """Raise `ConfigError` for DeepSpeed's engine, and for its wrappers of optimizers."""
     if any(kind.__module__.startswith("deepspeed.runtime.") for kind in type(given).__mro__):
         raise ConfigError(
             f"{type(given).__name__}: DeepSpeed is not supported, as it keeps the weights and the "
