@@ -133,6 +133,13 @@ def test_edges_are_read_as_programs_save_them(
     assert [edge[:2] for edge in json.loads(outcome.out)["edges"]] == [[0, 1], [1, 2]]
 
 
+@pytest.mark.parametrize("line", ["ca. 0,1", "#REF!,1", "zero 1", "-1,-2"])
+def test_a_faulty_first_edge_is_no_header(gossamer: Gossamer, tmp_path: Path, line: str) -> None:
+    (tmp_path / "graph.csv").write_text(f"{line}\n1,2\n")
+    outcome = gossamer("topology", "edges", "--edges", tmp_path / "graph.csv")
+    assert outcome.code == 2 and "line 1 of" in outcome.error_line
+
+
 def test_a_file_without_edges_is_named(gossamer: Gossamer, tmp_path: Path) -> None:
     file = tmp_path / "graph.txt"
     file.write_text("# none\n")

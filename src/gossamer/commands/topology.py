@@ -16,7 +16,8 @@ from gossamer.utils.shell import print_note
 _MATRIX_SHOWN_MAX = 12  # workers
 # Of CSV files, and the empty attributes that networkx writes after each edge.
 _BETWEEN_INDICES = str.maketrans(dict.fromkeys(",;|\"'{}()[]", " "))
-_INDEX = re.compile(r"(\d{1,9})(?:\.0*)?(?:e\+00)?")  # pandas and numpy may write floats
+_NUMBER = re.compile(r"\d{1,9}(\.\d*)?([eE][+-]\d\d)?")  # pandas and numpy may write floats
+_COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # and not a spreadsheet's error, such as #REF!
 _MOMENTA = (0.0, 0.2, 0.5, 0.7, 0.8, 0.9)
 
 
@@ -127,16 +128,16 @@ def _read_edges(path: Path) -> list[list[int]]:
         raise ConfigError(f"--edges: cannot read {str(path)!r}: {error}") from None
     pairs: list[list[int]] = []
     for number, line in enumerate(lines, start=1):
-        words = line.partition("#")[0].translate(_BETWEEN_INDICES).split()
-        indices = [_INDEX.fullmatch(word) for word in words]
-        if not words or (not pairs and _is_heading(words)):
+        content = _COMMENT.sub("", line)
+        words = content.translate(_BETWEEN_INDICES).split()
+        if not words or (not pairs and _is_heading(content)):
             continue
-        if len(words) != 2 or not all(indices):
+        if len(words) != 2 or not all(map(_is_index, words)):
             raise ConfigError(
                 f"--edges: line {number} of {str(path)!r}: two worker indices expected, such as "
                 f"'0 3'; got {line.strip()!r}"
             )
-        pairs.append([int(index[1]) for index in indices if index])
+        pairs.append([int(float(word)) for word in words])
     if not pairs:
         raise ConfigError(
             f"--edges: {str(path)!r} has no edges; each is a line with two worker indices, such "
@@ -145,9 +146,15 @@ def _read_edges(path: Path) -> list[list[int]]:
     return pairs
 
 
-def _is_heading(words: list[str]) -> bool:
+def _is_index(word: str) -> bool:
+    return _NUMBER.fullmatch(word) is not None and float(word).is_integer()
+
+
+def _is_heading(line: str) -> bool:
     """Return whether a line is a title or a header, and not an edge with a mistake."""
-    return words[0][0].isalpha() and not (len(words) == 2 and _INDEX.fullmatch(words[1]))
+    cells = re.split(r"[,;|\t]" if re.search(r"[,;|\t]", line) else r"\s", line)
+    starts = [cell.translate(_BETWEEN_INDICES).strip()[:1] for cell in cells]
+    return any(map(str.isalpha, starts)) and not any(map(str.isdecimal, starts))
 
 
 def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]:

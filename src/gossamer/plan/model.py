@@ -153,9 +153,9 @@ def planned_model(given: object, base: Path = Path()) -> PlannedModel:
     text = str(given)
     if text in SHAPES:
         return _of_shape(SHAPES[text])
-    path = find_file(text, base)
-    if path is not None:
-        return _of_config(path / "config.json" if path.is_dir() else path)
+    path = find_file(Path(text, "config.json"), base) or find_file(text, base)
+    if path is not None and not path.is_dir():
+        return _of_config(path)
     if text.lower().endswith(".json"):
         raise ConfigError(f"parameters: no file {text!r}")
     try:
