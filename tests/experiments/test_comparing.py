@@ -114,6 +114,38 @@ def test_a_sweep_runs_every_combination_with_every_seed(
     assert gossamer("report", "c").code == 0
 
 
+@pytest.mark.parametrize(
+    ("baseline", "key"),
+    [("local_sgd", "method.outer_momentum"), ("minibatch_sgd", "train.weight_decay")],
+)
+def test_a_baseline_that_lacks_a_swept_setting_runs_once_for_each_other_point(
+    baseline: str, key: str, gossamer: Gossamer, folder: Path, simulation: Any
+) -> None:
+    methods = ["--method", baseline, "--method", "diloco"]
+    sweeps = ["--sweep", f"{key}=0.1,0.2", "--sweep", "train.workers=2,3"]
+    outcome = gossamer("compare", "recipe.toml", *methods, *sweeps, "--json")
+    assert outcome.code == 0, outcome.err
+    name = key.partition(".")[2]
+    assert [row["label"] for row in outcome.json["rows"]] == [
+        *(f"{baseline} workers={n}" for n in (2, 3)),
+        *(f"diloco {name}={value} workers={n}" for value in (0.1, 0.2) for n in (2, 3)),
+    ]
+    assert len(simulation.calls) == 6
+    assert f"{baseline} has no setting {key}" in outcome.err
+
+
+def test_a_baseline_that_lacks_a_tuned_setting_has_no_tries(
+    gossamer: Gossamer, folder: Path, simulation: Any
+) -> None:
+    methods = ["--method", "local_sgd", "--method", "diloco"]
+    tuned = ["--tune", "method.outer_momentum=0.1..0.5", "--tries", "2"]
+    outcome = gossamer("compare", "recipe.toml", *methods, *tuned, "--json")
+    baseline, best = (row["label"] for row in outcome.json["rows"])
+    assert baseline == "local_sgd" and best.startswith("diloco outer_momentum=0.")
+    called = [call["method"].name for call in simulation.calls]
+    assert called == ["diloco", "diloco", "local_sgd", "diloco"]
+
+
 def test_without_a_method_it_is_the_recipes_own(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
@@ -128,6 +160,10 @@ def test_without_a_method_it_is_the_recipes_own(
         (["--sweep", "method.inner_steps"], "KEY=A,B,... expected"),
         (["--sweep", "seed=1,2"], "give --seeds N instead"),
         (["--sweep", "method.inner_step=1,2"], "did you mean 'method.inner_steps'"),
+        (
+            ["--method", "diloco", "--method", "local_sgd", "--sweep", "method.gamma=1,2"],
+            "method.gamma",
+        ),
         (["--tune", "train.learning_rate=1,2"], "KEY=LOW..HIGH expected"),
         (["--tune", "train.learning_rate=2..1"], "KEY=LOW..HIGH expected"),
         (["--tune", "train.learning_rate=1.0..inf"], "KEY=LOW..HIGH expected"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
@@ -67,7 +67,7 @@ SweepOption = Annotated[
         "--sweep",
         metavar="KEY=A,B,...",
         help="Repeat each run with each of these values. With several --sweep: with every "
-        "combination.",
+        "combination. A method that lacks the setting runs once.",
     ),
 ]
 TuneOption = Annotated[
@@ -136,7 +136,7 @@ def compare(
         gossamer compare --resume runs/compare-1
     """
     from gossamer.recipe.loading import load_recipe
-    from gossamer.report.comparison import Comparison, Tuning, entries_of
+    from gossamer.report.comparison import Comparison, Tuning, entries_of, key_of, lacking_keys
 
     if resume is not None:
         if any((recipe, methods, changes, sweeps, seeds, ranges, out)):
@@ -158,7 +158,8 @@ def compare(
         return
     if recipe is None or not any((methods, sweeps, seeds, ranges)):
         raise ConfigError("give a RECIPE and --method, --sweep, --seeds or --tune; or --resume DIR")
-    _check_keys([*(sweeps or []), *(ranges or [])])
+    keys = [key_of(text) for text in (*(sweeps or []), *(ranges or []))]
+    _check_keys(keys)
     axes = _axes_of(sweeps or [])
     num_labels = len(methods or [""]) * math.prod(map(len, axes))
     check_limit(
@@ -170,21 +171,29 @@ def compare(
     base = load_recipe(recipe, changes or [])
     if (jobs > 1 or on == "ray") and base.run.threads is None:  # the same bits wherever they run
         base = base.model_copy(update={"run": base.run.model_copy(update={"threads": 1})})
+    lacking = lacking_keys(base, methods or [""], keys)
     entries = entries_of(
         methods or [""],
         own=base.method.name,
         points=list(itertools.product(*axes)),
         seeds=[None] if seeds is None else range(base.seed, base.seed + seeds),
+        lacking=lacking,
     )
     tuning = Tuning(tuple(ranges), tries, base.seed + (seeds or 1)) if ranges else None
     check_all(base, entries, tuning)
+    _tell_of_baselines(lacking)
     comparison = Comparison.create(out, base, entries, tuning=tuning)
     run_comparison(comparison, jobs=jobs, on=on, json=json)
 
 
-def _check_keys(varied: Sequence[str]) -> None:
+def _tell_of_baselines(lacking: Mapping[str, Sequence[str]]) -> None:
+    for text, keys in lacking.items():
+        if keys:
+            print_note(f"{text} has no setting {' or '.join(keys)}, and runs as a baseline")
+
+
+def _check_keys(keys: Sequence[str]) -> None:
     """Raise `ConfigError` for a key that two of --sweep and --tune vary, or that has an option."""
-    keys = [text.partition("=")[0].strip() for text in varied]
     for key in keys:
         if option := {"seed": "--seeds N", "method.name": "--method NAME for each"}.get(key):
             raise ConfigError(f"--sweep and --tune do not vary {key}: give {option} instead")
@@ -299,22 +308,21 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
 def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | None = None) -> None:
     """Raise `ConfigError` for what is wrong with any of the runs, before the first starts."""
     from gossamer.experiments.single import check_simulated
-    from gossamer.experiments.tuning import TunedRange, import_optuna
+    from gossamer.experiments.tuning import import_optuna, ranges_by_method
     from gossamer.recipe.validation import prepare
 
     check_simulated(base, "`launch` for each method")
-    ends: list[tuple[str, ...]] = [()]
+    ranges = {}
     if tuning is not None:
         import_optuna()
-        ranges = [TunedRange.parse(text) for text in tuning.ranges]
-        ends = [
-            tuple(f"{r.key}={r.low}" for r in ranges),
-            tuple(f"{r.key}={r.high}" for r in ranges),
-        ]
-    labels = {entry.label: entry for entry in entries}  # seeds are all alike
-    for entry, tuned in itertools.product(labels.values(), ends):
+        ranges = ranges_by_method(base, entries, tuning)
+    for entry in {entry.label: entry for entry in entries}.values():  # seeds are all alike
+        own = ranges.get(entry.written, [])
+        lows = tuple(f"{r.key}={r.low}" for r in own)
+        highs = tuple(f"{r.key}={r.high}" for r in own)
         try:
-            prepare(replace(entry, changes=(*entry.changes, *tuned)).recipe(base))
+            for tuned in dict.fromkeys((lows, highs)):
+                prepare(replace(entry, changes=(*entry.changes, *tuned)).recipe(base))
         except ConfigError as error:
             raise ConfigError(f"{shortened(entry.label, 200)}: {error}") from None
 

@@ -11,9 +11,11 @@ import math
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.recipe.loading import Recipe
 from gossamer.recipe.overrides import parse_value
 from gossamer.report.comparison import (
     ComparedRun,
@@ -21,6 +23,7 @@ from gossamer.report.comparison import (
     Tuning,
     is_comparison,
     label_with,
+    lacking_keys,
 )
 from gossamer.tasks.data.partition import permutation
 from gossamer.utils.limits import WHOLE_NUMBER_MAX
@@ -83,6 +86,16 @@ class TunedRange:
         return min(max(near, self.low), self.high)
 
 
+def ranges_by_method(
+    base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning, directory: Path | None = None
+) -> dict[str, list[TunedRange]]:
+    """Return the ranges of each written method, without the settings that it lacks."""
+    ranges = [TunedRange.parse(text) for text in tuning.ranges]
+    written = list(dict.fromkeys(entry.written for entry in entries))
+    lacking = lacking_keys(base, written, [r.key for r in ranges], directory)
+    return {text: [r for r in ranges if r.key not in lacking[text]] for text in written}
+
+
 def tune(comparison: Comparison, runner: Runner) -> None:
     """Run the tries that a comparison asks for, and plan its runs with the best of them.
 
@@ -91,26 +104,26 @@ def tune(comparison: Comparison, runner: Runner) -> None:
     tuning = comparison.tuning
     if tuning is None:
         return
-    ranges = [TunedRange.parse(text) for text in tuning.ranges]
+    ranges = ranges_by_method(comparison.recipe(), comparison.entries, tuning, comparison.directory)
     tries = _tries(comparison)
     first: dict[str, ComparedRun] = {}
     for entry in comparison.entries:
         first.setdefault(entry.label, entry)
-    targets = list(first.values())
+    targets = [target for target in first.values() if ranges[target.written]]
     for num_before in range(0, tuning.tries, TOGETHER):
         if len(tries.entries) == num_before * len(targets):  # else they were chosen before a stop
             number = min(TOGETHER, tuning.tries - num_before)
-            new = [_next(tries, target, ranges, number, tuning) for target in targets]
+            new = [_next(tries, t, ranges[t.written], number, tuning) for t in targets]
             tries.plan([*tries.entries, *(entry for entries in new for entry in entries)])
         runner.run(tries)
     tries.write()
-    best = {target.label: _best(tries, target, len(ranges)) for target in targets}
+    best = {t.label: _best(tries, t, len(ranges[t.written])) for t in targets}
     comparison.plan(
         [
             replace(
                 entry,
-                label=label_with(entry.label, best[entry.label]),
-                changes=(*entry.changes, *best[entry.label]),
+                label=label_with(entry.label, best.get(entry.label, ())),
+                changes=(*entry.changes, *best.get(entry.label, ())),
             )
             for entry in comparison.entries
         ]

@@ -12,9 +12,8 @@ comparison.json    {"schema_version", "rows": [...]}, once all are done: of each
 
 from __future__ import annotations
 
-import itertools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 import torch
 
 from gossamer.errors import ConfigError
+from gossamer.methods.base import Method
 from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
@@ -32,6 +32,7 @@ from gossamer.report.run_folder import (
     how_to_resume,
     read_json_object,
 )
+from gossamer.training.settings import OWN_STEPS, with_own_steps
 from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 from gossamer.utils.shell import gossamer_command
 
@@ -74,7 +75,7 @@ class ComparedRun:
         recipe = variant(base, self.written, base=directory) if self.written else base
         changes = [*self.changes, *([] if self.seed is None else [f"seed={self.seed}"])]
         recipe = with_changes(recipe, changes, base=directory) if changes else recipe
-        if any(change.partition("=")[0].strip() == "train.rounds" for change in self.changes):
+        if "train.rounds" in map(key_of, self.changes):
             return recipe
         return with_steps_of(base, recipe)
 
@@ -101,12 +102,41 @@ class Tuning:
     seed: int
 
 
+def key_of(change: str) -> str:
+    """Return the KEY of KEY=VALUE."""
+    return change.partition("=")[0].strip()
+
+
+def _method_of(base: Recipe, written: str, directory: Path | None) -> Method:
+    return (variant(base, written, base=directory) if written else base).method
+
+
+def lacking_keys(
+    base: Recipe, written: Sequence[str], keys: Sequence[str], directory: Path | None = None
+) -> dict[str, list[str]]:
+    """Return for each written method the varied keys that it lacks, while another method has them.
+
+    Such a baseline runs without them. A key that all lack stays, so that it is refused.
+    """
+
+    def lacks(text: str, key: str) -> bool:
+        method = _method_of(base, text, directory)
+        section, name, *_ = *key.split("."), ""
+        if section == "method":
+            return name not in type(method).model_fields
+        return section == "train" and name in OWN_STEPS and method.makes_own_steps
+
+    known = [key for key in keys if not all(lacks(text, key) for text in written)]
+    return {text: [key for key in known if lacks(text, key)] for text in written}
+
+
 def entries_of(
     written: Sequence[str],
     *,
     own: str = "",
     points: Sequence[Sequence[str]] = ((),),
     seeds: Sequence[int | None] = (None,),
+    lacking: Mapping[str, Collection[str]] | None = None,
 ) -> list[ComparedRun]:
     """Return a run for each method, each point of a sweep and each seed.
 
@@ -114,19 +144,25 @@ def entries_of(
         written: methods, each NAME[:key=value,...], or "" for the recipe's own.
         own: what the recipe's own method is called.
         points: of a sweep, the changes of each.
+        lacking: see `lacking_keys`. Points that differ only in those keys give one run.
 
     Labels and folders of methods that are repeated get a number.
     """
     labels: set[str] = set()
     folders: set[str] = set()
     entries = []
-    for text, changes in itertools.product(written, points):
+    runs: list[tuple[str, tuple[str, ...]]] = []
+    for text in written:
+        left_out = (lacking or {}).get(text, ())
+        kept = [tuple(c for c in point if key_of(c) not in left_out) for point in points]
+        runs += [(text, point) for point in (dict.fromkeys(kept) if left_out else kept)]
+    for text, changes in runs:
         label = _unique(label_with(text or own, changes), labels)
         for seed in seeds:
             name = label if len(seeds) == 1 else f"{label} seed {seed}"
             name = re.sub(r"[^A-Za-z0-9_.+=-]+", "-", name)[:_NAME_MAX].strip("-.") or "run"
             folder = _unique(name, folders, str.lower)  # some file systems ignore the case
-            entries.append(ComparedRun(label, folder, text, tuple(changes), seed))
+            entries.append(ComparedRun(label, folder, text, changes, seed))
     return entries
 
 
@@ -239,7 +275,12 @@ class Comparison:
 
     def recipe_of(self, entry: ComparedRun) -> Recipe:
         """Return the recipe of one entry."""
-        return entry.recipe(self.recipe(), self.directory)
+        base = self.recipe()
+        # The folder's recipe spells out the inner optimizer's defaults, which such a method would
+        # refuse. What the user had set was checked before the folder was made.
+        if _method_of(base, entry.written, self.directory).makes_own_steps:
+            base = base.model_copy(update={"train": with_own_steps(base.train)})
+        return entry.recipe(base, self.directory)
 
     def folder_of(self, entry: ComparedRun) -> RunFolder:
         """Return the run folder of one entry, which need not exist yet."""
