@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor
 
 import gossamer as gm
@@ -18,6 +20,9 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state
+from gossamer.tasks.causal_lm import CausalLMTask, find_decoder
+from gossamer.tasks.data.tokenizer import shipped_tokenizer
+from gossamer.tasks.models.adapters import LoRA
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training import trial_export
 from gossamer.training.settings import Training
@@ -57,6 +62,23 @@ def test_a_full_temporary_folder_is_no_fault_of_the_model() -> None:
 
     assert trial_export.failure_of(write) is None
     assert "FileNotFoundError" in str(trial_export.failure_of(lambda to: (to / "a").read_text()))
+
+
+@pytest.mark.parametrize("kind", ["own", "config", "lora"])
+def test_a_language_model_is_tried_without_its_weights(tmp_path: Path, kind: str) -> None:
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    config = {"model_type": "llama", "vocab_size": 2048, "num_attention_heads": 2, **sizes}
+    (file := tmp_path / "config.json").write_text(json.dumps(config))
+    given: dict[str, Any] = {} if kind == "own" else {"model": file}
+    if kind == "lora":
+        decoder = find_decoder(file, shipped_tokenizer())
+        (base := tmp_path / "base").mkdir()
+        decoder.write(decoder.build().state_dict(), base)
+        given = {"model": base, "lora": LoRA(rank=1)}
+    (out := tmp_path / "out").mkdir()
+    CausalLMTask(**given).try_export(out)
+    assert list(out.glob("*config.json")) and (out / "tokenizer.json").is_file()
+    assert not any(load_file(path) for path in out.glob("*.safetensors"))
 
 
 def test_a_folder_that_cannot_be_made_is_refused_before_the_first_step(tmp_path: Path) -> None:

@@ -181,6 +181,10 @@ class CausalLMTask(SequenceTask):
         """
         self.decoder.write(state, folder)
 
+    def try_export(self, folder: Path) -> None:
+        """Do as `export` does, without the weights."""
+        self.decoder.write({}, folder)
+
 
 def writer_of(decoder: Decoder, model: nn.Module, window: int, *, is_chat: bool) -> Writer:
     """Return an object that continues texts, or answers messages, with a model of this kind."""
