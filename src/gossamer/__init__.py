@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult
     from gossamer.tasks.causal_lm import CausalLMTask
     from gossamer.tasks.images import ImageTask
+    from gossamer.tasks.models.adapters import LoRA
     from gossamer.tasks.settings import TaskSettings
     from gossamer.tasks.text import TextTask
     from gossamer.tracking import Tracking
@@ -97,6 +98,7 @@ __all__ = [
     "Interrupted",
     "Ledger",
     "Listener",
+    "LoRA",
     "LocalDAdam",
     "LocalMixVR",
     "LocalMomentum",
@@ -165,6 +167,7 @@ _HOMES = {
     "LocalMixVR": "gossamer.methods",
     "LocalMomentum": "gossamer.methods",
     "LocalSGD": "gossamer.methods",
+    "LoRA": "gossamer.tasks.models.adapters",
     "Measure": "gossamer.measure.settings",
     "Method": "gossamer.methods",
     "MethodState": "gossamer.comm.context",

@@ -19,12 +19,12 @@ from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import build_recipe, load_recipe
 from gossamer.recipe.validation import prepare
+from gossamer.report.outcomes import with_equal_time
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.memory import plan_memory
 from gossamer.tasks.causal_lm import CausalLMTask, exported_writer
 from gossamer.tasks.data.sequences import split_conversations
 from gossamer.tasks.data.tokenizer import library
-from gossamer.tasks.models.adapters import LoRA
 
 # As in Gemma, a turn ends with another token than a text. As in Zephyr, other roles are skipped.
 TEMPLATE = (
@@ -258,6 +258,14 @@ def test_a_launched_adapter_is_the_simulated_one() -> None:
     assert real["parameters_sha256"] == simulated["parameters_sha256"]
 
 
+def test_a_slower_run_is_not_compared_by_its_loss_before_training() -> None:
+    start = {"round": 0, "time_s": 0.0, "eval_loss": 3.0}
+    ends = [{"round": 1, "time_s": seconds, "eval_loss": 1.0} for seconds in (1.0, 1.0, 9.0)]
+    rows = [{"time_s": end["time_s"], "failure": None} for end in ends]
+    compared = with_equal_time(rows, [[start, end] for end in ends])
+    assert [row["equal_time_eval_loss"] for row in compared] == [1.0, 1.0, None]
+
+
 def test_frozen_weights_count_once_in_a_simulation_and_for_each_process() -> None:
     values = sum(tensor.numel() for tensor in load_file("base/model.safetensors").values())
     for dtype, size in (("fp32", 4), ("bf16", 2)):
@@ -271,7 +279,7 @@ def test_frozen_weights_count_once_in_a_simulation_and_for_each_process() -> Non
 
 
 def test_adapters_on_a_bf16_base_are_trained_in_fp32() -> None:
-    task = make(lora=LoRA(rank=2, base_dtype="bf16"))
+    task = make(lora=gm.LoRA(rank=2, base_dtype="bf16"))
     method = gm.DiLoCo(inner_steps=3)
     training = gm.Training(learning_rate=0.03, warmup_steps=0)
     result = gm.simulate(method=method, task=task, workers=2, rounds=2, training=training)

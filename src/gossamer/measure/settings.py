@@ -14,7 +14,10 @@ class Measure(Settings):
     """Measurements during a run. They take time on this machine, but no simulated time."""
 
     every: int = Field(
-        10, ge=0, description="rounds between evaluations of the averaged model; 0: only at the end"
+        10,
+        ge=0,
+        description="rounds between evaluations of the averaged model; 0: only at the end, and "
+        "before fine-tuning",
     )
     workers: bool = Field(
         False, description="at each evaluation, also evaluate the model of every worker"

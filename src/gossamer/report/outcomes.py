@@ -147,8 +147,8 @@ def _have(rows: Sequence[Row]) -> str:
 
 
 def _loss_by(time_s: float, measured: Events) -> float | None:
-    """Return the newest eval loss that was measured at or before `time_s`."""
-    known = [event.get("eval_loss") for event in measured if event["time_s"] <= time_s]
+    """Return the newest eval loss that was measured at or before `time_s`, after some training."""
+    known = [e.get("eval_loss") for e in measured if e["time_s"] <= time_s and e.get("round") != 0]
     return known[-1] if known else None
 
 

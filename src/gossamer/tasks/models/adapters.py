@@ -97,8 +97,9 @@ class Adapted(Decoder):
                 model: nn.Module = self._peft.get_peft_model(base, config)
         except ValueError as error:
             raise ConfigError(
-                f"task.lora.target_modules: peft cannot adapt {list(lora.target_modules)}; name "
-                f"linear layers ({shorten(str(error), 150)})"
+                f"task.lora: peft cannot adapt {list(lora.target_modules)} with these settings "
+                f"({shorten(str(error), 150)}); change them, or name linear layers in "
+                f"target_modules"
             ) from None
         config.base_model_name_or_path = self._name  # not the folder in this machine's cache
         model.register_state_dict_post_hook(_keep_trained)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
