@@ -1,12 +1,13 @@
 """Reads and loads all that an optimizer has learnt, wherever it keeps it.
 
 That is its `state`, with entries of parameters and others; the values in its groups and the numbers
-in its attributes that have changed; its points in weight space; and all of this for the optimizers
-that it wraps.
+in its attributes that have changed; tensors of parameters in its attributes; and all of this for
+the optimizers that it wraps. Points in weight space come with the weights that they belong to.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -26,7 +27,8 @@ _LAYER = "layer:"  # and its number: all entries of a layer other than the first
 _OTHERS = "state:"  # entries whose keys cannot be part of a name
 _ATTRIBUTES = "attributes:"
 _DTYPE = "dtype:"  # of the parameter, if its state has others
-_POINTS = "points:"
+_POINTS = "points:"  # their kinds; of a parameter, the weights that they belong to
+_OUTSIDE = "outside:"  # a parameter's tensors in attributes
 
 Entries = dict[Tensor | str, dict[str, Any]]
 """Values by owner, a parameter or a text, and by key."""
@@ -88,10 +90,9 @@ class OptimizerState:
                     )
         if self.points.kinds:
             found.setdefault(OWN, {})[_POINTS] = sorted(self.points.kinds)
-            outside = self.points.in_attributes()
-            for parameter, weights in self.points.marked.items():
-                own = {"weights": weights, **outside.get(parameter, {})}
-                found.setdefault(parameter, {})[_POINTS] = own
+        for key, each in ((_POINTS, self.points.marked), (_OUTSIDE, self.points.in_attributes())):
+            for parameter, value in each.items():
+                found.setdefault(parameter, {})[key] = value
         return {
             owner: dict(entry for key, value in own.items() for entry in flattened(key, value))
             for owner, own in found.items()
@@ -102,15 +103,23 @@ class OptimizerState:
         given = {owner: nested(own) for owner, own in entries.items()}
         self.points.kinds |= set(given.get(OWN, {}).pop(_POINTS, ()))
         points = {p: own.pop(_POINTS) for p, own in given.items() if _POINTS in own}
+        outside = {p: own.pop(_OUTSIDE) for p, own in given.items() if _OUTSIDE in own}
         for number, (layer, has_state, has_groups) in reversed(list(enumerate(self._shares()))):
             key = f"{_LAYER}{number}"
             own = {p: own.pop(key) for p, own in given.items() if key in own} if number else given
             layer.load(own, has_state=has_state, has_groups=has_groups)
         if entries:
-            self.points.marked = {p: points[p]["weights"] for p in self.parameters() if p in points}
-        for parameter, outside in self.points.in_attributes().items():
-            for kind, point in outside.items():
-                point.detach().copy_(points.get(parameter, {}).get(kind, point))
+            self.points.marked = {p: points[p] for p in self.parameters() if p in points}
+        for parameter, tensors in self.points.in_attributes().items():
+            for kind, tensor in tensors.items():
+                tensor.detach().copy_(outside.get(parameter, {}).pop(kind, tensor))
+        if lost := [kind for own in outside.values() for kind in own]:
+            warnings.warn(
+                f"{type(self.optimizer).__name__} keeps tensors in its attribute "
+                f"{lost[0].split()[2]!r}, which it has not made here yet, so that they begin anew; "
+                f"make them in its constructor, or keep them in its `state`",
+                stacklevel=2,
+            )
 
 
 class _Layer:
@@ -254,12 +263,13 @@ def _group_values(group: Mapping[str, Any]) -> dict[str, Any]:
         key: list(value) if isinstance(value, list) else value
         for key, value in group.items()
         if key not in ("params", "param_names", "initial_lr", *SCHEDULED)
-        and all(isinstance(part, int | float | Tensor) for part in _listed(value))
+        and all(map(_is_own_value, value if isinstance(value, list) else [value]))
     }
 
 
-def _listed(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]
+def _is_own_value(value: object) -> bool:
+    """Return whether a value is a number or tensor, and not a reference to a parameter."""
+    return isinstance(value, int | float | Tensor) and not isinstance(value, torch.nn.Parameter)
 
 
 def _moved(value: Any, device: torch.device) -> Any:

@@ -62,12 +62,12 @@ class WeightPoints:
 
     def mark(self) -> None:
         """Remember the weights that have points."""
-        parameters = dict.fromkeys(parameter for _, parameter, _ in self._points())
+        parameters = dict.fromkeys(parameter for parameter, _ in self._points())
         self.marked = {parameter: parameter.detach().clone() for parameter in parameters}
 
     def follow(self) -> None:
         """Move the points by as much as the weights have moved since `mark`."""
-        for _, parameter, point in self._points() if self.marked else ():
+        for parameter, point in self._points() if self.marked else ():
             if parameter in self.marked:
                 own = _local(point)
                 wide = torch.promote_types(own.dtype, torch.float32)
@@ -79,17 +79,19 @@ class WeightPoints:
         self.marked = {}
 
     def in_attributes(self) -> dict[Tensor, dict[str, Tensor]]:
-        """Return the points that neither `state` nor the groups hold, by parameter and kind."""
+        """Return the tensors that neither `state` nor the groups hold, by parameter and kind.
+
+        They may be points or moments.
+        """
         found: dict[Tensor, dict[str, Tensor]] = {}
-        for kind, parameter, point in self._points():
-            if kind.split()[1] == _IN_ATTRIBUTE:
-                found.setdefault(parameter, {})[kind] = point
+        for kind, pairs in self._candidates().items():
+            for parameter, tensor in pairs if kind.split()[1] == _IN_ATTRIBUTE else ():
+                found.setdefault(parameter, {})[kind] = tensor
         return found
 
-    def _points(self) -> Iterator[tuple[str, Tensor, Tensor]]:
-        for kind, pairs in self._candidates().items() if self.kinds else ():
-            if kind in self.kinds:
-                yield from ((kind, parameter, point) for parameter, point in pairs)
+    def _points(self) -> Pairs:
+        found = self._candidates() if self.kinds else {}
+        return [pair for kind, pairs in found.items() if kind in self.kinds for pair in pairs]
 
     def _candidates(self) -> dict[str, Pairs]:
         """Return the tensors that have the size of their parameter, by kind; each memory once."""

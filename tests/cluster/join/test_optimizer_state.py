@@ -147,6 +147,29 @@ def test_a_wrapper_still_sets_the_rate_after_loading_and_can_begin_again() -> No
     assert not wrapper.inner.state and model[0].weight in wrapper.state
 
 
+def test_moments_in_attributes_are_loaded_or_named() -> None:
+    """A group's references to parameters stay what they are."""
+
+    class Own(torch.optim.SGD):
+        moments: dict[Tensor, Tensor]
+
+    models = [layers(0) for _ in range(2)]
+    first, second = (
+        Own([{"params": model.parameters(), "matrices": [model[0].weight]}]) for model in models
+    )
+    donor, joiner = UserOptimizer(first, model=models[0]), UserOptimizer(second, model=models[1])
+    first.moments = {models[0][0].bias: torch.arange(3.0)}
+    with pytest.warns(UserWarning, match="Own keeps tensors in its attribute 'moments'"):
+        hand_over(donor, joiner)
+    second.moments = {models[1][0].bias: torch.zeros(3)}
+    hand_over(donor, joiner)
+    assert second.moments[models[1][0].bias].tolist() == [0, 1, 2]
+    assert second.param_groups[0]["matrices"][0] is models[1][0].weight
+    first.state[models[0][0].bias]["phase"] = torch.ones(3, dtype=torch.complex128)
+    with pytest.warns(UserWarning, match="Own keeps 'phase' as torch.complex128"):
+        donor.check()
+
+
 def test_values_of_any_usual_form_arrive_as_they_are() -> None:
     models = [layers(0) for _ in range(2)]
     first, second = (torch.optim.SGD(model.parameters()) for model in models)

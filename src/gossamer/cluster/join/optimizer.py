@@ -24,6 +24,7 @@ from gossamer.training.optimizer_state import (
 )
 from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
 from gossamer.training.weight_points import is_ordinary, sample_of
+from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
 
@@ -142,10 +143,10 @@ class UserOptimizer:
             return
         values = list(self._values())
         faults = [
-            f"{optimizer} keeps {name.rpartition('.')[2]!r} as {type(value).__name__}, which is "
-            f"neither an ordinary tensor nor a plain value, and"
+            f"{optimizer} keeps {name.rpartition('.')[2]!r} as {kind}, which is neither an "
+            f"ordinary tensor nor a plain value, and"
             for optimizer, name, value in values
-            if not is_ordinary(value) and not is_plain(value)
+            if (kind := _unsendable_kind(value)) is not None
         ]
         if self._site.size > 1 and _differs(self._site, _summary(values)):
             faults.append(
@@ -258,6 +259,13 @@ def _check_optimizer(optimizer: torch.optim.Optimizer, site: Site) -> None:
                 f"that it can be neither saved nor sent to a worker that joins; use the optimizer "
                 f"that it wraps, and to save memory `torch.distributed.fsdp.fully_shard` (FSDP2)"
             )
+
+
+def _unsendable_kind(value: Any) -> str | None:
+    """Return the name of a value's type if no checkpoint can hold it."""
+    if is_ordinary(value):
+        return None if value.dtype in DTYPE_NAMES else str(value.dtype)
+    return None if is_plain(value) else type(value).__name__
 
 
 def _summary(values: Sequence[tuple[str, str, Any]]) -> tuple[str, float]:
