@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,8 @@ def test_a_model_of_hugging_face_survives_a_killed_worker_and_writes_in_transfor
     assert Path("died").exists() and Path("back").exists()
     assert command("train", "r.toml", "--out", "sim") == 0  # where nobody dies a second time
     told = capsys.readouterr().err
+    said = re.findall(r"data: 200 texts, [\d,]+ tokens from .*plays\.jsonl", told)
+    assert len(said) >= 2  # launched, and simulated from the cache
     real, sim = RunFolder(Path("real")), RunFolder(Path("sim"))
     losses = [[e["train_loss"] for e in run.events("round")[:2]] for run in (real, sim)]
     assert losses[0] == losses[1]  # to the bit, until one was killed

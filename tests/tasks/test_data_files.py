@@ -203,6 +203,8 @@ def test_a_record_beyond_the_limit_is_refused_before_its_end(
     for module in (documents, tables):
         monkeypatch.setattr(module, "RECORD_MAX", 1000)
     monkeypatch.setattr(tables, "RECORD_LINES_MAX", 100)
+    monkeypatch.setattr(tables, "_READ_CHARACTERS", 20)
+    monkeypatch.setattr(tables, "_LONG_CHARACTERS", 50)
     starts = {"a.jsonl": b'"a"\n{"text": "', "a.json": b'["a",\n"', "a.csv": b"text\n"}
     for name, start in starts.items():
         path = put(tmp_path, {f"{name}.gz": gzip.compress(start + b"a" * 10**6)[:-9]})
@@ -213,6 +215,11 @@ def test_a_record_beyond_the_limit_is_refused_before_its_end(
     for write in (parquet.write_table, write_stream):
         with pytest.raises(ConfigError, match=r"row 1 .*more than 1,000 characters"):
             read(put(tmp_path, {"a": as_arrow(write, [{"text": "a" * 2000}])}))
+    rows = [{"text": "a" * size, "b": list(range(30))} for size in range(1, 700, 9)]
+    for indent in (None, 1):
+        lines = "\n".join(json.dumps(row, indent=indent) for row in rows)
+        for content in (lines, json.dumps(rows, indent=indent)):
+            assert read(put(tmp_path, {"c.json": content})) == [row["text"] for row in rows]
     assert len(read(put(tmp_path, {"c.csv": "text\n" + f"{'a' * 990}\n" * 200}))) == 200
 
 

@@ -66,7 +66,10 @@ def reading(path: Path) -> Iterator[None]:
         reason = " ".join(str(error).split())
         raise ConfigError(f"data {str(path)!r} cannot be read: {reason}") from None
     except MemoryError:
-        raise ConfigError(f"data {str(path)!r} cannot be read: the memory is too small") from None
+        raise ConfigError(
+            f"data {str(path)!r} cannot be read: a record of it does not fit into the memory; "
+            f"divide it"
+        ) from None
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from gossamer.utils.text_files import decode
 Rows = Iterator[tuple[dict[str, Any], str]]
 
 _READ_CHARACTERS = 1 << 16
+_LONG_CHARACTERS = 1 << 20
 _BETWEEN_VALUES = re.compile(r"[ \t\r\n,\ufeff]*")  # joined files have a byte-order mark each
 _LITERAL_MAX = 16  # characters of JSON that are invalid if cut off, such as "\ud83d\ude4"
 _SEPARATORS = ",\t;|"
@@ -64,7 +65,7 @@ def json_rows(file: IO[bytes], column: str) -> Rows:
         if values.at_end():
             raise ValueError("it ends before its array does; the file is incomplete")
         where = f"line {values.line}"
-        value = values.take()
+        value = values.take(by_lines=not in_array)
         if not isinstance(value, dict | str):
             raise ValueError(f'{where} is no JSON object; write each row as {{"{column}": ...}}')
         yield {column: value} if isinstance(value, str) else value, where
@@ -102,8 +103,8 @@ class _JsonValues:
         self._at += found
         return found
 
-    def take(self) -> Any:
-        """Return the next value."""
+    def take(self, *, by_lines: bool) -> Any:
+        """Return the next value; `by_lines`: no other follows in its line, if it is long."""
         while True:
             try:
                 value, end = self._decoder.raw_decode(self._text, self._at)
@@ -121,26 +122,32 @@ class _JsonValues:
                 return value
             if len(self._text) - self._at >= RECORD_MAX:
                 raise too_long(f"line {self.line}")
-            if not (cut_off and self._read_more()):
+            # Parsed, the beginning of a record beyond the limit could take gigabytes.
+            whole_line = by_lines and len(self._text) - self._at > _LONG_CHARACTERS
+            if not (cut_off and self._read_more(whole_line=whole_line)):
                 raise ValueError(fault)
 
     def _go_to(self, position: int) -> None:
         self.line += self._text.count("\n", self._at, position)
         self._at = position
 
-    def _read_more(self) -> bool:
+    def _read_more(self, *, whole_line: bool = False) -> bool:
         """Double what is held, so that a long value is seldom parsed; False at the end."""
         parts = [self._text[self._at :]]
         self._text, self._at = "", 0
         held = len(parts[0])
         line = self.line + parts[0].count("\n")
         wanted = min(2 * held, RECORD_MAX)
+        first_line = line
         while part := self._file.read(min(_READ_CHARACTERS, RECORD_MAX - held)):
             _check_utf8(part, line)
             line += part.count("\n")
             parts.append(part)
             held += len(part)
-            if held >= wanted:
+            if whole_line and line == first_line:
+                if held >= RECORD_MAX:
+                    raise too_long(f"line {self.line}")
+            elif held >= wanted or (whole_line and first_line == self.line):
                 break
         self._text = "".join(parts)
         return len(parts) > 1
