@@ -223,6 +223,26 @@ def a_site_that_leaves_while_it_saves_resumes_there(address: str) -> None:
         torch.testing.assert_close(saved, expected, rtol=0, atol=1e-6)
 
 
+def a_moving_average_of_a_site_resumes(address: str) -> None:
+    """Also a tensor that has changed on the second process alone."""
+    folders = [tempfile.mkdtemp() if dist.get_rank() == 0 else ""]
+    dist.broadcast_object_list(folders)
+    with warnings.catch_warnings(action="ignore"):
+        for last in (2, 3):
+            model: Any = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 1))
+            model.average = nn.Parameter(torch.zeros(5, 3), requires_grad=False)
+            fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+            with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
+                while run.rounds_completed < last:
+                    step(model, optimizer)
+                    model.average.to_local().add_(dist.get_rank())
+                    run.step()
+    assert model.average.full_tensor()[:, 0].tolist() == [0, 0, 0, 6, 6]
+    if dist.get_rank() == 0:
+        shutil.rmtree(folders[0])
+
+
 def an_error_of_one_is_raised_on_all(address: str) -> None:
     model = sharded()
     optimizer = torch.optim.SGD(model.parameters(), lr=float("inf"))
@@ -277,6 +297,7 @@ CHECKS = (
     values_reach_layers_that_are_cut_in_any_direction,
     data_parallel_processes_train_to_the_end,
     a_site_that_leaves_while_it_saves_resumes_there,
+    a_moving_average_of_a_site_resumes,
     an_error_of_one_is_raised_on_all,
     processes_that_train_apart_are_told,
     who_waits_hears_that_the_first_has_left,

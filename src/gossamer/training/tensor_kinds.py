@@ -44,7 +44,7 @@ def dense_parts(tensor: Tensor) -> Iterator[Tensor]:
     elif tensor.is_mkldnn:
         yield tensor.to_dense()
     elif tensor.layout is not torch.strided:
-        entries = tensor.detach().to_sparse_coo().coalesce()
+        entries = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
         yield from (entries.indices(), entries.values())
     else:
         yield tensor.data.as_subclass(Tensor).resolve_conj().resolve_neg()

@@ -193,10 +193,19 @@ def test_a_method_that_keeps_moving_a_frozen_layer_says_so_once(tmp_path: Path) 
         assert len(told) == 1 and "'0.weight' is frozen, and the method still moves" in told[0]
 
 
+class Shifted(nn.Embedding):
+    """Adds a row that has a sparse gradient."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs + super().forward(torch.tensor([1]))
+
+
 def test_unusual_tensors_train_as_in_plain_pytorch_and_are_saved(tmp_path: Path) -> None:
     def build() -> Any:
         model = network()
         model[2].weight.data = model[0].weight.data.t()
+        model.extend([network()[0], nn.utils.parametrizations.weight_norm(network()[2])])
+        model.append(Shifted.from_pretrained(torch.ones(3, 4), freeze=False, sparse=True))
         model.register_buffer("adjacency", torch.eye(4).to_sparse())
         model.register_buffer("positions", torch.arange(4).expand(3, 4))
         model.register_buffer("narrow", torch.ones(4).to(torch.float8_e4m3fn))
