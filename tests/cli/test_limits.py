@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import tomllib
 from collections.abc import Callable
@@ -24,12 +25,19 @@ from stress.refused_limits import CASES, write_inputs
 Gossamer = Callable[..., Any]
 
 
+@pytest.fixture(autouse=True)
+def _no_launch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a limit that is not checked from starting hundreds of processes."""
+    for name in ("gossamer.commands.launch._run", "gossamer.launch.program_session.run_program"):
+        monkeypatch.setattr(name, lambda *_: pytest.fail("it was launched"))
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_a_command_beyond_a_limit_is_refused(
     name: str, gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
     command, limit = CASES[name]
-    write_inputs(folder)
+    write_inputs(folder, command)
     before = set(folder.iterdir())
     outcome = gossamer(*shlex.split(command))
     assert (outcome.code, outcome.out) == (2, "")
@@ -38,6 +46,17 @@ def test_a_command_beyond_a_limit_is_refused(
     assert len(outcome.err) < 400
     assert set(folder.iterdir()) == before
     assert simulation.calls == []
+
+
+def test_more_processes_than_memory_holds_are_not_launched(
+    gossamer: Gossamer, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = {"SC_PHYS_PAGES": 4 * 10**6, "SC_PAGE_SIZE": 1000}
+    sysconf = os.sysconf
+    monkeypatch.setattr(os, "sysconf", lambda name: sizes.get(name) or sysconf(name))
+    outcome = gossamer("launch", "digits", "--workers", "100")
+    assert outcome.code == 2
+    assert "at most 26 processes" in outcome.error_line
 
 
 def test_the_limits_themselves_are_allowed() -> None:
@@ -67,7 +86,7 @@ def test_dots_in_texts_and_numbers_are_no_nesting() -> None:
 
 
 def test_a_number_of_thousands_of_digits_is_refused() -> None:
-    with pytest.raises(ConfigError, match="thousands of digits"):
+    with pytest.raises(ConfigError, match="hundreds of digits"):
         parse_value("9" * 5000)
 
 

@@ -8,12 +8,14 @@ use a quiet machine. tests/cli/test_limits.py runs the same commands in one proc
 
 from __future__ import annotations
 
+import json
 import resource
 import shlex
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from gossamer.utils import limits
@@ -38,6 +40,8 @@ CASES: dict[str, tuple[str, int]] = {
     "joins": (f"{_LEARNERS} 'faults.joins=[{{start=\"1s\",count=9999}}]'", limits.WORKERS_MAX),
     "launch": ("launch cluster --workers 3001", limits.CLUSTER_WORKERS_MAX),
     "program": (f"launch {_LOOPS} 3001 -- true", limits.CLUSTER_WORKERS_MAX),
+    "local": ("launch cluster --workers 513", limits.LOCAL_WORKERS_MAX),
+    "local-program": (f"launch {_LOOPS} 513 -- true", limits.LOCAL_WORKERS_MAX),
     "coordinator": (f"coordinator {_LOOPS} 3001", limits.CLUSTER_WORKERS_MAX),
     "syncers": (
         "launch --method decoupled_diloco:syncers=65,fragments=100 --rounds 2 --workers 2 -- true",
@@ -58,6 +62,8 @@ CASES: dict[str, tuple[str, int]] = {
     "batch": (f"train demo --set train.batch_size={_MANY}", limits.BATCH_SIZE_MAX),
     "samples": (f"train demo --set measure.samples={_MANY}", limits.SAMPLES_MAX),
     "length": (f"sample run --length {_MANY}", limits.SAMPLE_LENGTH_MAX),
+    "layers": ("train llama --set task.model=layers.json", limits.LAYERS_MAX),
+    "record": ("train llama --set task.data=long.jsonl", limits.RECORD_MAX),
     "number": (f"train digits --set train.rounds={10**30}", 64),
     "nested-lists": ("train lists.toml", limits.NESTING_MAX),
     "nested-keys": ("train keys.toml", limits.NESTING_MAX),
@@ -71,11 +77,20 @@ CASES: dict[str, tuple[str, int]] = {
 }
 
 
-def write_inputs(folder: Path) -> None:
-    """Write the files that the commands name; the large ones are holes, which take no room."""
-    (folder / "lists.toml").write_text(f"seed = {_DEEP}")
-    (folder / "keys.toml").write_text("a." * 100_000 + "a = 1")
-    (folder / "config.json").write_text('{"a":' * 100_000 + "1" + "}" * 100_000)
+_TEXTS: dict[str, Callable[[], str]] = {
+    "lists.toml": lambda: f"seed = {_DEEP}",
+    "keys.toml": lambda: "a." * 100_000 + "a = 1",
+    "config.json": lambda: '{"a":' * 100_000 + "1" + "}" * 100_000,
+    "layers.json": lambda: json.dumps({"model_type": "gpt2", "n_layer": _MANY}),
+    "long.jsonl": lambda: '{"text": "' + "word " * (limits.RECORD_MAX // 5 + 1) + '"}\n',
+}
+
+
+def write_inputs(folder: Path, command: str) -> None:
+    """Write the files that a command names; the large ones are holes, which take no room."""
+    for name, text in _TEXTS.items():
+        if name in command:
+            (folder / name).write_text(text())
     for name in ("large.toml", "large.json"):
         with (folder / name).open("wb") as file:
             file.truncate(4 << 30)
@@ -88,6 +103,7 @@ def _cap_memory() -> None:
 def _is_refused(name: str, folder: str) -> bool:
     """Run one case, print its row, and return whether it was refused as it should be."""
     words = [sys.executable, "-m", "gossamer", *shlex.split(CASES[name][0])]
+    write_inputs(Path(folder), CASES[name][0])
     began_s = time.monotonic()
     try:
         done = subprocess.run(
@@ -107,7 +123,6 @@ def main() -> None:
     """Run the cases that are named, or all."""
     print(f"{'limit':20} exit lines seconds")
     with tempfile.TemporaryDirectory() as folder:
-        write_inputs(Path(folder))
         failed = [name for name in sys.argv[1:] or CASES if not _is_refused(name, folder)]
     if failed:
         sys.exit(f"not refused in one line, with exit code 2, within 5 s: {', '.join(failed)}")

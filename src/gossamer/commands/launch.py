@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -21,9 +22,10 @@ from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command, print_note
-from gossamer.utils.units import format_workers
+from gossamer.utils.units import format_bytes, format_workers
 
 if TYPE_CHECKING:
     from gossamer.cluster.job import Job
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
 
 # What may change when a run is continued; the workers' number, as newcomers take a donor's state.
+_PROCESS_BYTES = 150 * 10**6  # at least, of its own, once it has imported PyTorch
+
 RESUMABLE_CHANGES = (
     "train.workers",
     "train.rounds",
@@ -330,8 +334,18 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
 def _check_machine(recipe: Recipe, job: Job, on: On) -> None:
     """Raise `ConfigError` if a local launch does not fit this machine."""
     if on == "local":
+        _check_processes(recipe.train.workers, recipe.method.num_syncers)
         _check_local(recipe)
         _check_room(recipe, job)
+
+
+def _check_processes(workers: int, syncers: int) -> None:
+    """Raise `ConfigError` for more processes than this machine can start, whatever their model."""
+    advice = "give fewer, simulate them with `gossamer train`, or use several machines (--on ray)"
+    check_limit(workers, LOCAL_WORKERS_MAX, "--workers: workers on one machine", advice)
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    what = f"--workers: processes of PyTorch fit into {format_bytes(memory_bytes)} of memory"
+    check_limit(workers + syncers, memory_bytes // _PROCESS_BYTES, what, advice)
 
 
 def _check_room(recipe: Recipe, job: Job) -> None:

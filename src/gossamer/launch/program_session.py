@@ -33,6 +33,7 @@ from gossamer.report.run_folder import (
 from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
+from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB, syncer_folder, worker_folder
 from gossamer.utils.units import format_workers
 
@@ -58,7 +59,7 @@ class LaunchedProgram(Settings):
 
     def resolved(self) -> tuple[Recipe, dict[str, Any]]:
         """Return the run's recipe, and the configuration that all workers must share."""
-        return of_user_loops(
+        found = of_user_loops(
             self.method,
             self.workers,
             self.rounds,
@@ -66,6 +67,10 @@ class LaunchedProgram(Settings):
             allowed=(*SETTINGS, "cluster.restarts"),
             base=self.directory,
         )
+        if self.on == "local":
+            what = "--workers: workers on one machine"
+            check_limit(self.workers, LOCAL_WORKERS_MAX, what, "give fewer, or use --on ray")
+        return found
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.utils.limits import check_model_size
 from gossamer.utils.shell import needs_extra
 
 # The first that knows a configuration builds the whole model: of BART, the causal one is a half.
@@ -27,9 +28,6 @@ _AUTO_CLASSES = (
 )
 # Keys that change no size, but would have kernels or quantizers loaded, some from the hub.
 _UNUSED = re.compile(r"_?(attn|experts)_implementation.*|quantization_config|auto_map")
-_REPEATS = re.compile(r"(.*_)?(layers?|blocks|depth|experts)")
-_LAYERS_MAX = 1000  # each is a module to build
-_EXPERTS_MAX = 100_000
 _NUM_EXPERTS = ("num_local_experts", "num_experts", "n_routed_experts", "moe_num_experts")
 _NUM_CHOSEN = (
     "num_experts_per_tok",
@@ -79,6 +77,7 @@ def count_with_transformers(values: Mapping[str, Any]) -> Counted:
     """
     if not values.get("model_type"):
         raise ConfigError("it has no model_type")
+    check_model_size(dict(values))
     with needs_extra("hf", f"a {values['model_type']}"):
         transformers = import_module("transformers")
     given = _for_counting(dict(values))
@@ -115,17 +114,13 @@ def count_with_transformers(values: Mapping[str, Any]) -> Counted:
 
 
 def _for_counting(given: Any) -> Any:
-    """Return a configuration without unused keys. Raises `ConfigError` for impossible depths."""
+    """Return a configuration without unused keys."""
     if isinstance(given, list):
         return [_for_counting(item) for item in given]
     if not isinstance(given, dict):
         return given
     if given.keys() == {"__float__"} and given["__float__"] in ("Infinity", "-Infinity", "NaN"):
         return float(given["__float__"])  # as transformers writes them
-    for key, value in given.items():
-        most = _EXPERTS_MAX if key.endswith("experts") else _LAYERS_MAX
-        if _REPEATS.fullmatch(key) and isinstance(value, int) and value > most:
-            raise ConfigError(f"{key} is {value}, and at most {most} can be counted")
     return {key: _for_counting(value) for key, value in given.items() if not _UNUSED.fullmatch(key)}
 
 

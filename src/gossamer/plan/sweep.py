@@ -68,6 +68,8 @@ def parse_sweep(text: str) -> tuple[str, list[float], list[str]]:
         raise ConfigError(f"--sweep {key}: numbers above 0, the lower one first; got {given!r}")
     if dots:
         ratio = values[1] / values[0]
+        if math.isinf(ratio):
+            raise ConfigError(f"--sweep {key}: the ends of {given!r} are too far apart")
         unit = 1 / 8 if parse is parse_rate else 1.0  # rates are read in bits
         between = [values[0] * ratio ** (i / (_POINTS - 1)) for i in range(1, _POINTS - 1)]
         values = [values[0], *(unit * _rounded(value / unit) for value in between), values[1]]

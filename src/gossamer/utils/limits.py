@@ -6,6 +6,8 @@ finger gets one line at once, and not a machine without memory.
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +17,7 @@ WORKERS_MAX = 10_000  # of a simulation, with those that join later
 CLUSTER_WORKERS_MAX = 3_000  # of a run between real processes
 SYNCERS_MAX = 64  # of such a run
 CERTIFICATES_MAX = 4_000  # of its workers, and of the thousand that may join later
+LOCAL_WORKERS_MAX = 512  # that `gossamer launch` starts on one machine
 PROBED_SITES_MAX = 64
 PLANNED_SITES_MAX = 256
 GRAPH_WORKERS_MAX = 4_096  # of `gossamer topology`, which decomposes a dense matrix
@@ -28,6 +31,8 @@ GOODPUT_STEPS_MAX = 100_000_000  # of one cell of `gossamer plan goodput`
 BATCH_SIZE_MAX = 1 << 24
 SAMPLES_MAX = 1_000  # texts that are written at each evaluation
 SAMPLE_LENGTH_MAX = 1_000_000  # tokens
+LAYERS_MAX = 1_000  # in a config.json; each is a module to build
+EXPERTS_MAX = 100_000
 WHOLE_NUMBER_MAX = (1 << 64) - 1  # of any other setting
 
 NESTING_MAX = 64  # lists and tables within each other
@@ -35,6 +40,9 @@ FILE_BYTES_MAX = 16 << 20  # of a recipe, a plan or a list of edges
 RECORD_MAX = 1 << 26  # characters in a row of training data; a long novel has 3 million
 RECORD_LINES_MAX = 1_000_000  # in such a row of CSV
 JSON_BYTES_MAX = 256 << 20  # of a config.json or a tokenizer.json
+
+_REPEATS = re.compile(r"(.*_)?(layers?|blocks|depth|experts)")
+_TOO_MANY_DIGITS = "a number has hundreds of digits; give a smaller one"
 
 
 def check_limit(given: int, most: int, what: str, advice: str = "give fewer") -> None:
@@ -49,6 +57,19 @@ def check_limit(given: int, most: int, what: str, advice: str = "give fewer") ->
         raise ConfigError(f"{where}: at most {most:,} {things}; got {got}; {advice}")
 
 
+def check_model_size(config: object) -> None:
+    """Raise `ConfigError` for a `config.json`'s content with too many layers or experts."""
+    if isinstance(config, dict):
+        for key, value in config.items():
+            most = EXPERTS_MAX if key.endswith("experts") else LAYERS_MAX
+            if _REPEATS.fullmatch(key) and isinstance(value, int) and value > most:
+                raise ConfigError(f"{key} is {value}, and at most {most} can be built; give fewer")
+            check_model_size(value)
+    elif isinstance(config, list):
+        for item in config:
+            check_model_size(item)
+
+
 class NestedTooDeeply(ValueError):
     """A document with more than `NESTING_MAX` levels of lists and tables."""
 
@@ -57,17 +78,27 @@ class NestedTooDeeply(ValueError):
 
 
 def parse_nested(parse: Callable[[Any], Any], text: str | bytes) -> Any:
-    """Return `parse(text)`, such as of `json.loads`. Raises `NestedTooDeeply`, and what it does."""
+    """Return the document that a parser, such as `json.loads`, finds in a text.
+
+    Raises the parser's own errors, `NestedTooDeeply`, and `ValueError` for a number that no float
+    can hold.
+    """
     try:
         document = parse(text)
     except RecursionError:
         raise NestedTooDeeply from None
-    level = [document] if isinstance(document, dict | list) else []
-    for _ in range(NESTING_MAX):
-        items = (item for it in level for item in (it.values() if isinstance(it, dict) else it))
-        level = [item for item in items if isinstance(item, dict | list)]
-        if not level:
+    except ValueError as error:
+        if "integer string conversion" in str(error):  # Python's advice is for programmers
+            raise ValueError(_TOO_MANY_DIGITS) from None
+        raise
+    level = [document]
+    for _ in range(NESTING_MAX + 1):
+        if any(type(item) is int and abs(item) > sys.float_info.max for item in level):
+            raise ValueError(_TOO_MANY_DIGITS)
+        nested = [item for item in level if isinstance(item, (dict, list))]
+        if not nested:
             return document
+        level = [item for it in nested for item in (it.values() if isinstance(it, dict) else it)]
     raise NestedTooDeeply
 
 

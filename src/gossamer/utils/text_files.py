@@ -70,12 +70,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     """
     if _DEEP_KEY.search(text):
         raise NestedTooDeeply
-    try:
-        tables: dict[str, Any] = parse_nested(tomllib.loads, text)
-    except (tomllib.TOMLDecodeError, NestedTooDeeply):
-        raise
-    except ValueError:  # of `int`, whose advice is for programmers
-        raise ValueError("a number has thousands of digits; give a smaller one") from None
+    tables: dict[str, Any] = parse_nested(tomllib.loads, text)
     return tables
 
 

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.tokenizer import Tokenizer, library
 from gossamer.tasks.models.llama import Llama, LlamaShape
+from gossamer.utils.limits import check_model_size
 from gossamer.utils.text_files import read_json_table
 
 CONFIG = "config.json"
@@ -165,8 +166,11 @@ class Pretrained(Decoder):
         self.source = source
         self.is_pretrained = source.is_dir()
         self.tokenizer = tokenizer
+        path = source / CONFIG if source.is_dir() else source
+        values = read_json_table(path)
+        check_model_size(values)
         self._library = library("transformers")
-        self._config = self._read_config()
+        self._config = self._build_config(path, values)
         size = self._config.get_text_config().vocab_size
         if size < tokenizer.size:
             raise ConfigError(
@@ -176,11 +180,9 @@ class Pretrained(Decoder):
         positions = getattr(self._config.get_text_config(), "max_position_embeddings", None)
         self.max_length = positions or 1 << 31
 
-    def _read_config(self) -> Any:
-        path = self.source / CONFIG if self.source.is_dir() else self.source
+    def _build_config(self, path: Path, values: dict[str, Any]) -> Any:
         errors = library("huggingface_hub.errors")  # newer ones check sizes, and raise their own
         wrong = getattr(errors, "StrictDataclassError", ValueError)
-        values = read_json_table(path)
         try:
             if path.parent != self.tokenizer.path.parent:  # with special tokens of another one
                 end = self.tokenizer.end
