@@ -233,7 +233,7 @@ class _Layer:
         kept.clear()
         kept.update(loaded)
         for group, new in zip(groups, optimizer.param_groups, strict=True):
-            group.update({key: value for key, value in new.items() if key not in SCHEDULED})
+            group.update({key: value for key, value in new.items() if key not in group})
         optimizer.state = kept
         optimizer.param_groups = groups
 
