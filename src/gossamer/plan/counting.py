@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -94,7 +95,7 @@ def count_with_transformers(values: Mapping[str, Any]) -> Counted:
         )
     refused = getattr(import_module("huggingface_hub.errors"), "StrictDataclassError", ValueError)
     try:
-        with _offline_and_quiet(transformers), torch.device("meta"):
+        with _offline_and_quiet(), torch.device("meta"):
             config = transformers.AutoConfig.for_model(kind, **given)
             model = _build(transformers, config)
             text = config.get_text_config()
@@ -125,25 +126,27 @@ def _for_counting(given: Any) -> Any:
 
 
 @contextmanager
-def _offline_and_quiet(transformers: Any) -> Iterator[None]:
-    """Keep configurations from looking up their parts on the hub, and from advising on use."""
+def _offline_and_quiet() -> Iterator[None]:
+    """Keep models from looking for their parts and kernels on the hub, and from advising on use."""
     hub: Any = import_module("huggingface_hub.constants")
     was_offline = hub.HF_HUB_OFFLINE
-    verbosity = transformers.logging.get_verbosity()
+    was_disabled = logging.root.manager.disable
     hub.HF_HUB_OFFLINE = True
-    transformers.logging.set_verbosity(transformers.logging.CRITICAL)
+    logging.disable()
     try:
         with warnings.catch_warnings(action="ignore"):
             yield
     finally:
         hub.HF_HUB_OFFLINE = was_offline
-        transformers.logging.set_verbosity(verbosity)
+        logging.disable(was_disabled)
 
 
 def _build(transformers: Any, config: Any) -> nn.Module:
     """Return the architecture that a configuration names, or else the usual one of its type."""
     named = [getattr(transformers, name, None) for name in config.architectures or ()]
-    kinds = [kind for kind in named if getattr(kind, "config_class", None) is type(config)]
+    kinds: list[Any] = [
+        kind for kind in named if getattr(kind, "config_class", None) is type(config)
+    ]
     for name in _AUTO_CLASSES:
         if not kinds and type(config) in (known := getattr(transformers, name)._model_mapping):
             found = known[type(config)]
