@@ -10,6 +10,7 @@ what the allocator varies by. A row of a table is held in memory, so its own siz
 from __future__ import annotations
 
 import argparse
+import io
 import json
 import lzma
 import multiprocessing
@@ -19,6 +20,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import redirect_stderr
 from importlib import resources
 from pathlib import Path
 
@@ -51,7 +53,8 @@ def measure(path: Path, tokenizer_file: Path) -> tuple[float, float]:
     os.environ["XDG_CACHE_HOME"] = str(path.parent)
     tokenizer = Tokenizer(tokenizer_file)
     start = time.perf_counter()
-    tokenize(TextFiles([path], "text"), tokenizer)
+    with redirect_stderr(io.StringIO()):  # its progress
+        tokenize(TextFiles([path], "text"), tokenizer)
     seconds = time.perf_counter() - start
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return seconds, peak / (1e6 if sys.platform == "darwin" else 1e6 / 1024)

@@ -27,13 +27,16 @@ _SHIFTS = 64  # beginnings that are tried for a window
 
 def shortened(pieces: Iterable[Piece]) -> Iterator[Piece]:
     """Yield the same texts, with long pieces cut into ones that continue."""
+    done = 0.0
     for piece in pieces:
+        before, done = done, piece.done
         if not isinstance(piece.text, str) or len(piece.text) <= 2 * _PIECE:
             yield piece
             continue
         *starts, last = range(0, len(piece.text), _PIECE)
         for start in starts:
-            yield Piece(piece.text[start : start + _PIECE], False, piece.done, continues=True)
+            share = before + (done - before) * start / len(piece.text)
+            yield Piece(piece.text[start : start + _PIECE], False, share, continues=True)
         yield replace(piece, text=piece.text[last:])
 
 
