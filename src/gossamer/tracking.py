@@ -10,7 +10,6 @@ import logging
 import os
 import queue
 import threading
-import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from importlib import import_module
@@ -62,13 +61,14 @@ class _Wandb(Tracker):
     def __init__(self, name: str, folder: Path, settings: Mapping[str, Any]) -> None:
         with needs_extra("wandb", "tracking with wandb"):
             wandb: Any = import_module("wandb")
+            ids: Any = import_module("wandb.sdk.lib.runid")
         self._run = wandb.init(
             project=os.environ.get("WANDB_PROJECT") or _PROJECT,
             name=name,
             config=dict(settings),
             dir=str(folder),
             reinit="create_new",  # and `wandb.run` stays the program's
-            id=None if wandb.run is None else uuid.uuid4().hex[:8],  # which may have WANDB_RUN_ID
+            id=None if wandb.run is None else ids.generate_id(),  # which may have WANDB_RUN_ID
         )
         # A later `wandb.init`, such as a Trainer's, would return this run instead of a new one.
         if forget := getattr(wandb.setup(), "remove_active_run", None):

@@ -51,7 +51,7 @@ def norm_of(values: Tensor) -> Tensor:
         return norm(values, dim=dim)
     if type(values) is not Tensor:  # each block of a sharded one would be a call to its ranks
         return norm(values, dim=dim, dtype=torch.float64).to(values.dtype)
-    parts = [norm(block, dim=dim) for block in values.split(_NORM_BLOCK, dim=-1)]
+    parts = [norm(block, dim=dim) for block in torch.split(values, _NORM_BLOCK, dim=-1)]
     return norm(torch.stack(parts), dim=0, dtype=torch.float64).to(values.dtype)
 
 
