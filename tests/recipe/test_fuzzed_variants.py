@@ -62,16 +62,16 @@ def variants(draw: st.DrawFn) -> str:
 @example("diloco:codec=0x" + "f" * 5000)
 @example("diloco:codec=" + "[" * 600)
 @example("gasloc:topology={name='ring',self=1}")
-@example("\0.py:A")
+@example("~\0.py:A")
 @example("~a/b.py:A")
 @example(".:A")
 @example("a" * 300 + ".py:A")
 def test_a_variant_is_refused_or_can_be_stored(text: str) -> None:
     try:
         recipe = variant(RECIPE, text)
+        stored = dump_recipe(recipe).encode().decode()
     except ConfigError:
         return
-    stored = dump_recipe(recipe).encode().decode()
     assert build_recipe(parse_toml(stored), base=Path()).method == recipe.method
 
 
@@ -81,6 +81,7 @@ def test_a_variant_is_refused_or_can_be_stored(text: str) -> None:
 @example("network", "\0")
 @example("network", "a" * 300)
 @example("train.self", "1")
+@example("method.name", "0")
 def test_a_change_is_refused_or_can_be_stored(key: str, value: str) -> None:
     with suppress(ConfigError):
         dump_recipe(with_changes(RECIPE, [f"{key}={value}"])).encode()

@@ -31,6 +31,8 @@ def find_file(given: str | Path, base: Path) -> Path | None:
     It is looked for in `base`, the recipe's folder, then in the working directory. "~" is the
     user's home.
     """
+    if "\0" in str(given):
+        return None
     path = os.path.expanduser(given)  # noqa: PTH111  # Path's own fails for an unknown user
     candidates = (folder / path for folder in (base, Path.cwd()))
     # Path's own `exists` fails for a name that is too long.
