@@ -18,6 +18,7 @@ from torch.testing._internal.two_tensor import TwoTensor
 import gossamer as gm
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.kept_state import KeptState
+from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError
@@ -257,6 +258,24 @@ def test_channels_last_weights_keep_their_order_in_memory() -> None:
     own.values.give()
     assert model.weight.is_contiguous(memory_format=torch.channels_last)
     assert torch.equal(model.weight, torch.arange(48.0).view(4, 3, 2, 2))
+
+
+def test_a_fused_optimizer_continues_from_copied_moments_of_channels_last_weights() -> None:
+    models: list[Any] = [nn.Conv2d(3, 4, 2, bias=False) for _ in range(2)]
+    gradient = (
+        torch.arange(48.0).view(4, 3, 2, 2).sin().contiguous(memory_format=torch.channels_last)
+    )
+    for model in models:
+        model.to(memory_format=torch.channels_last).weight.grad = gradient
+    first, second = (torch.optim.AdamW(model.parameters(), 0.1, fused=True) for model in models)
+    first.step()
+    models[1].load_state_dict(models[0].state_dict())
+    moments = UserOptimizer(first, model=models[0]).state_tensors()
+    sent = {name: tensor.contiguous().clone() for name, tensor in moments.items()}
+    UserOptimizer(second, model=models[1]).load_state_tensors(sent)
+    first.step()
+    second.step()
+    assert torch.equal(models[0].weight, models[1].weight)
 
 
 REFUSED: dict[str, Callable[[Any], object]] = {

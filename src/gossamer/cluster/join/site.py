@@ -179,8 +179,13 @@ def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 def placed(whole: Tensor, like: Tensor | None) -> Tensor:
     """Return a tensor that all processes have, sharded like `like`; counters stay whole."""
     is_counter = like is not None and whole.numel() == 1 and whole.shape != like.shape
-    if like is None or is_counter or not hasattr(like, "to_local"):
+    if like is None or is_counter:
         return whole
+    if not hasattr(like, "to_local"):
+        if whole.shape != like.shape or like.layout is not torch.strided or like.is_contiguous():
+            return whole
+        # Fused optimizers assume that a moment has its parameter's order in memory.
+        return torch.empty_like(like.data, dtype=whole.dtype, device=whole.device).copy_(whole)
     from torch.distributed.tensor import DTensor, Replicate, distribute_tensor
 
     assert isinstance(like, DTensor)
