@@ -133,21 +133,24 @@ class _JsonValues:
 
     def _read_more(self, *, whole_line: bool = False) -> bool:
         """Double what is held, so that a long value is seldom parsed; False at the end."""
-        text = self._text[self._at :]
+        parts = [self._text[self._at :]]
         self._text, self._at = "", 0
-        held = len(text)
-        line = first_line = self.line + text.count("\n")
-        while part := self._file.read(min(_READ_CHARACTERS, RECORD_MAX - len(text))):
+        held = len(parts[0])
+        line = self.line + parts[0].count("\n")
+        wanted = min(2 * held, RECORD_MAX)
+        first_line = line
+        while part := self._file.read(min(_READ_CHARACTERS, RECORD_MAX - held)):
             _check_utf8(part, line)
             line += part.count("\n")
-            text += part  # grows in place; a list of parts would leave as much again in the heap
+            parts.append(part)
+            held += len(part)
             if whole_line and line == first_line:
-                if len(text) >= RECORD_MAX:
+                if held >= RECORD_MAX:
                     raise too_long(f"line {self.line}")
-            elif len(text) >= 2 * held or (whole_line and first_line == self.line):
+            elif held >= wanted or (whole_line and first_line == self.line):
                 break
-        self._text = text
-        return len(text) > held
+        self._text = "".join(parts)
+        return len(parts) > 1
 
 
 # --------------------------------------------------------------------------------------------- CSV
