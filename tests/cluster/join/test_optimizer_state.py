@@ -210,7 +210,7 @@ def test_moments_take_the_type_of_the_joiners_weights() -> None:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda model: torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=2),
+        lambda model: torch.optim.LBFGS(model.parameters(), lr=0.1, max_iter=4),
         lambda model: torch.optim.Adafactor(model.parameters()),
         lambda model: torch.optim.SGD(model.parameters(), momentum=0.9),
     ],
