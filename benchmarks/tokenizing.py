@@ -1,6 +1,6 @@
 """Time and peak memory of tokenizing a text and ten times as much, in many lines and in one.
 
-    python benchmarks/tokenizing.py [--megabytes 2] [--tokenizer tokenizer.json]
+    python benchmarks/tokenizing.py --megabytes 2
 
 Each size has a process of its own and an empty token cache. Times are without imports. The exit
 code is 1 unless ten times the text takes at most twelve times as long, and no more memory than

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.data.chat import ChatTemplate, has_conversations, template_files
 from gossamer.tasks.data.corpus import Corpus, HubTexts, TextFiles
-from gossamer.tasks.data.folders import Selection, find_glob, is_glob, select_files
+from gossamer.tasks.data.folders import DataFiles, find_glob, is_glob, select_files
 from gossamer.tasks.data.formats import SUFFIXES
 from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.tasks.data.streams import PACKED
@@ -212,7 +212,7 @@ def exported_writer(folder: Path, model: str, window: int, *, is_chat: bool = Fa
     return writer_of(decoder, decoder.read(folder), window, is_chat=is_chat)
 
 
-def local_data(data: str | Path) -> Selection | None:
+def local_data(data: str | Path) -> DataFiles | None:
     """Return the files of `data`; None if it is a name on the hub."""
     if data == SHIPPED:
         return select_files(shipped_text())

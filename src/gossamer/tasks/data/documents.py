@@ -53,7 +53,7 @@ def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
     name = find_column(column, row)
     if name is None:
         raise ValueError(f"{where} has no text in the column {column!r}; {_advice(row)}")
-    value = row[name]
+    value: Any = row[name]
     if isinstance(value, str) and value.startswith("[") and name.casefold() in _CHAT_COLUMNS:
         value = _parsed(value, where)  # as CSV has to store a list
     if value is None or value == []:

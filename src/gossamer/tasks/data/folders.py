@@ -28,7 +28,7 @@ _ABOUT = re.compile(
 
 
 @dataclass
-class Selection:
+class DataFiles:
     """The files that `task.data` stands for.
 
     Args:
@@ -96,14 +96,14 @@ def _matches(pattern: str) -> list[Path]:
     return sorted(map(Path, names))
 
 
-def select_files(data: str | Path) -> Selection:
+def select_files(data: str | Path) -> DataFiles:
     """Return the files of a file's or folder's path, or of a glob, sorted by name.
 
     Raises `ConfigError` where none is left to train on.
     """
     path = Path(data)
     if path.is_file():
-        return Selection(path.parent, [path])
+        return DataFiles(path.parent, [path])
     if path.exists():
         root, given = path, [path]
     else:
@@ -111,7 +111,7 @@ def select_files(data: str | Path) -> Selection:
         root = Path(os.path.commonpath([one.parent for one in given or [path]]))
     seen: set[Path] = set()
     with reading(path):
-        chosen = Selection(root, sorted({file for one in given for file in _below(one, seen)}))
+        chosen = DataFiles(root, sorted({file for one in given for file in _below(one, seen)}))
     chosen.leave_out("hidden", _is_hidden)
     # A glob such as "*.rst" or "part-*" asks for its files whatever their suffix.
     if path.exists() or any(suffix_of(file) in SUFFIXES for file in chosen.files):
@@ -149,7 +149,7 @@ def _is_metadata(path: Path) -> bool:
     return _METADATA.fullmatch(path.name) is not None
 
 
-def _leave_out_all_but_training_data(chosen: Selection) -> None:
+def _leave_out_all_but_training_data(chosen: DataFiles) -> None:
     """Leave out a data set's description and other splits. A folder of prose has neither."""
     chosen.leave_out("describes the data", _is_metadata)
     training = [path for path in chosen.files if chosen.split_of(path) == "train"]

@@ -27,7 +27,7 @@ def _open_zstd(file: IO[bytes]) -> Any:
     """Open with pyarrow: the reader of the package zstandard takes a torn file for a whole one."""
     with needs_extra("hf", "a file that is packed with zstd"):
         pyarrow = import_module("pyarrow")
-    own = _Stream(iter(lambda: file.read(_BLOCK_BYTES), b""))  # pyarrow closes what it is given
+    own = _BlockFile(iter(lambda: file.read(_BLOCK_BYTES), b""))  # pyarrow closes what it is given
     return pyarrow.CompressedInputStream(own, "zstd")
 
 
@@ -80,7 +80,7 @@ def open_text(path: Path) -> Iterator[tuple[IO[bytes], Callable[[], int]]]:
     where the file cannot be read or unpacked, and for every `ValueError` within.
     """
     with reading(path), path.open("rb") as raw:
-        yield io.BufferedReader(_Stream(_in_utf8(_unpacked(path, raw))), _BLOCK_BYTES), raw.tell
+        yield io.BufferedReader(_BlockFile(_in_utf8(_unpacked(path, raw))), _BLOCK_BYTES), raw.tell
 
 
 def _unpacked(path: Path, raw: IO[bytes]) -> Iterator[bytes]:
@@ -125,7 +125,7 @@ def _in_utf8(blocks: Iterator[bytes]) -> Iterator[bytes]:
         ) from None
 
 
-class _Stream(io.RawIOBase):
+class _BlockFile(io.RawIOBase):
     """Blocks of bytes as a file."""
 
     def __init__(self, blocks: Iterator[bytes]) -> None:
