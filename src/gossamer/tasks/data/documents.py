@@ -63,7 +63,7 @@ def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
             raise too_long(where)
         return value
     if _is_list_of_objects(value):
-        return _conversation_of(parse_nested(list, value), row, where)
+        return _conversation_of(value, row, where)
     raise ValueError(
         f"{where} has no text in the column {name!r}, but {_shown(value)}; {_advice(row)}"
     )
@@ -90,6 +90,7 @@ def _conversation_of(given: list[Any], row: Mapping[str, Any], where: str) -> Co
             f"{where} has a column 'tools', which the chat template would not get; describe them "
             f"in a system message, and remove the column"
         )
+    parse_nested(lambda _: given, "")  # for its limit: a chat template would recurse
     messages = [_message_of(message, where) for message in given]
     if (system := row.get("system")) and messages[0]["role"] != "system":
         messages.insert(0, _message_of({"role": "system", "content": system}, where))
