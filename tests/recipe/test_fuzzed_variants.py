@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
 from gossamer.experiments.tuning import TunedRange
 from gossamer.methods import METHODS, PRESETS, find_method
+from gossamer.migrations.notices import tell
 from gossamer.recipe.loading import (
     build_recipe,
     dump_recipe,
@@ -46,6 +49,13 @@ VALUES = st.recursive(
     ),
     max_leaves=4,
 )
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_notices() -> Iterator[None]:
+    """Let later tests see the notices that a process logs only once."""
+    yield
+    tell.cache_clear()
 
 
 @st.composite

@@ -192,7 +192,7 @@ def _is_outcome(outcome: object, key: Key) -> bool:
             return isinstance(kind, type) and issubclass(kind, CommError) and key[0] != "poll"
         case int() | [int(), str()]:
             return True
-    return key[0] != "poll"
+    return bool(key[0] != "poll")
 
 
 def _parsed(text: bytes, path: Path) -> Any:

@@ -122,7 +122,7 @@ def _draw_losses(
     from bokeh.models import HoverTool, PlainText, Range1d
 
     plot = _figure(y_axis_label="loss (lower is better)", frame_height=200)
-    plot.xaxis.axis_label = PlainText(label)  # Bokeh looks for TeX in a string
+    plot.xaxis.axis_label = PlainText(text=label)  # Bokeh looks for TeX in a string
     measured: list[DataRenderer] = []
     for (name, group), colour in zip(groups.items(), itertools.cycle(COLOURS)):
         shown = f"{name} ({len(group)} seeds, mean and range)" if len(group) > 1 else name

@@ -77,7 +77,7 @@ class NestedTooDeeply(ValueError):
         super().__init__(f"lists and tables are nested more than {NESTING_MAX} deep; flatten them")
 
 
-def parse_nested(parse: Callable[[Any], Any], text: str | bytes) -> Any:
+def parse_nested(parse: Callable[[Any], Any], text: object) -> Any:
     """Return the document that a parser, such as `json.loads`, finds in a text.
 
     Raises the parser's own errors, `NestedTooDeeply`, and `ValueError` for a number that no float
