@@ -4,7 +4,7 @@
 
 Each size has a process of its own and an empty token cache. Times are without imports. The exit
 code is 1 unless ten times the text takes at most twelve times as long, and no more memory than
-what the allocator varies by. A row of JSON is parsed in memory, so twice its size is allowed too.
+what the allocator varies by. One row of JSON is parsed in memory, so `one-row.jsonl` misses that.
 """
 
 from __future__ import annotations
@@ -81,9 +81,8 @@ def main() -> int:
                     pool.submit(write, path, factor * size).result()
                     results.append(pool.submit(measure, path, options.tokenizer).result())
             (short_s, short_mb), (long_s, long_mb) = results
-            row_mb = 2 * 9 * size / 1e6 if form == "one-row.jsonl" else 0
             holds = long_s <= TIME_RATIO_MAX * short_s
-            holds &= long_mb <= MEMORY_RATIO_MAX * short_mb + row_mb
+            holds &= long_mb <= MEMORY_RATIO_MAX * short_mb
             all_hold &= holds
             print(
                 f"{form:15}{short_s:7.2f}{long_s:7.2f}{long_s / short_s:7.1f}"

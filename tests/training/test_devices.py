@@ -320,7 +320,7 @@ def test_the_plan_for_a_model_is_what_its_tensors_take() -> None:
     moments = sum(t.nbytes for t in replica.optimizer.state_tensors().values() if t.numel() > 1)
     method = sum(v.nbytes for v in vars(state).values() if isinstance(v, Tensor))
     assert list(plan.needs[0].sure.values()) == [
-        rows.nbytes, 2 * moments, engine.scratch().nbytes, 2 * method,
+        rows.nbytes, 0, 2 * moments, engine.scratch().nbytes, 2 * method,
     ]  # fmt: skip
     measured = sum(size for place, size in saved.items() if place != rows.data_ptr())
     assert activation_bytes(task, training) == pytest.approx(measured, rel=0.3)

@@ -718,7 +718,7 @@ def test_gradient_methods_are_refused_at_once() -> None:
             gm.join(method=build_method(name, {}), model=model)
 
 
-@pytest.mark.parametrize("rate", [0, -1.0, float("inf"), float("nan"), "fast", "100Mbit", True])
+@pytest.mark.parametrize("rate", [0, -1.0, float("inf"), float("nan"), "fast", "100M", True])
 def test_a_rate_that_is_none_is_refused_at_once(rate: Any) -> None:
     model = TinyMLP(num_hidden=8).build()
     with pytest.raises(ConfigError, match=r"^rate: .*; got"):

@@ -69,6 +69,8 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 SCHEMA_VERSION = 1
 SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
+KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1 would lose
+VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION)
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
@@ -101,6 +103,8 @@ class Snapshot(NamedTuple):
             "schedule": replica.schedule,
             **progress_of(replica),
         }
+        if replica.kept:
+            document["schema_version"] = KEPT_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
@@ -325,6 +329,7 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
+    versions = (SCHEMA_VERSION, KEPT_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -346,7 +351,7 @@ class WorkerCheckpoints(Checkpoints):
         for completed in later[:-1]:
             remove(self._folder(completed))
         kept = self.root / f"abandoned-{later[-1]:06d}"
-        check_versions([kept], [SCHEMA_VERSION])
+        check_versions([kept], self.versions)
         remove(kept)
         return self._folder(later[-1]).rename(kept)
 

@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION
+from gossamer.cluster.storage.checkpoint import VERSIONS
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.utils.checkpoint_folders import (
@@ -289,7 +289,7 @@ class UrlCopy:
         for name in self._numbered(names):
             if STATE in self._store.names(name):
                 states[name] = self._store.read(f"{name}/{STATE}")
-                check_version(f"{self.url}/{name}", states[name], [SCHEMA_VERSION])
+                check_version(f"{self.url}/{name}", states[name], VERSIONS)
         return states
 
 

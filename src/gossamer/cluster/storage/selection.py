@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.checkpoint import SCHEMA_VERSION, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
@@ -136,7 +136,7 @@ def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
     """Return the checkpoints and the result in a worker's folder."""
     checkpoints = complete(folder)
     models = []
-    check_versions(checkpoints.values(), [SCHEMA_VERSION])
+    check_versions(checkpoints.values(), WorkerCheckpoints.versions)
     for rounds, checkpoint in checkpoints.items():
         label = read_label(checkpoint)
         model = SavedModel(
