@@ -65,6 +65,35 @@ def test_ones_beside_the_weights_of_normalisations_are_no_point() -> None:
     assert points.kinds == {"0 state copy"}
 
 
+@pytest.mark.parametrize("of_others", [0.0, 0.01], ids=["first step", "second step"])
+def test_the_velocity_of_layers_that_began_at_zero_is_no_point(of_others: float) -> None:
+    """Such a layer, as LoRA's second, equals its first update and gives others no gradient."""
+
+    class Classical(torch.optim.SGD):
+        pass
+
+    drawn, from_zero = START.clone(), 0.01 * GRADIENTS[0]
+    optimizer = Classical([drawn, from_zero])
+    optimizer.state[drawn] = {"velocity": of_others * GRADIENTS[1], "slow": drawn.clone()}
+    optimizer.state[from_zero] = {"velocity": from_zero.clone(), "slow": torch.zeros(24)}
+    points = WeightPoints([optimizer])
+    points.observe()
+    assert points.kinds == {"0 state slow"}
+
+
+def test_squared_gradients_that_begin_at_one_are_no_point_of_a_normalisation() -> None:
+    class Wrapped(torch.optim.Adagrad):
+        pass
+
+    scale = torch.ones(24)
+    scale.grad = 0.1 * GRADIENTS[0]
+    optimizer = Wrapped([scale], initial_accumulator_value=1.0)
+    optimizer.step()
+    points = WeightPoints([optimizer])
+    points.observe()
+    assert not points.kinds
+
+
 class WithModes(torch.optim.SGD):
     def train(self) -> None: ...
 

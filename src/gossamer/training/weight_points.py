@@ -22,6 +22,8 @@ COMPARED = 8  # tensors at either end of the model that are compared
 
 _DEPTH = 4  # of containers that are searched; they may contain themselves
 _IN_ATTRIBUTE = "attribute"
+# PyTorch's names. By their values alone, those that begin at one would pass for normalisations.
+_MOMENTS = (" exp_avg", " exp_avg_sq", " momentum_buffer", " square_avg", " sum")
 
 Pairs = list[tuple[Tensor, Tensor]]
 """Parameters, each with a tensor of the optimizer that has as many values."""
@@ -57,7 +59,7 @@ class WeightPoints:
     def observe(self) -> None:
         """Add the places whose tensors now lie near the weights to `kinds`."""
         for kind, pairs in self._candidates().items():
-            if kind not in self.kinds and _are_near(pairs):
+            if kind not in self.kinds and not kind.endswith(_MOMENTS) and _are_near(pairs):
                 self.kinds.add(kind)
 
     def mark(self) -> None:
@@ -164,7 +166,8 @@ def _are_near(pairs: Pairs) -> bool:
     """Return whether most of these tensors lie near their parameters.
 
     Tensors of equal values say little: zeros may be the start of anything, and ones are near the
-    weights of any normalisation. They count only if there are no others.
+    weights of any normalisation. They count only if there are no others. The near ones must also
+    have most of the weights' length, since a layer that began at zero is near its first updates.
     """
     pairs = [pair for pair in pairs if _local(pair[0]).numel()]
     if not pairs:
@@ -174,11 +177,16 @@ def _are_near(pairs: Pairs) -> bool:
         weights, own = (sample_of(tensor).to(pairs[0][0].device) for tensor in pair)
         rows.append(torch.stack([(own - weights).norm(), weights.norm(), own.min(), own.max()]))
     varied, constant = [], []
+    balance = 0.0  # the length of the weights that have a near tensor, less that of the others
     for distance, length, least, most in torch.stack(rows).tolist():
+        is_near = distance < NEAR * length
+        balance += length if is_near else -length
         if least != most:
-            varied.append(distance < NEAR * length)
+            varied.append(is_near)
         elif most != 0:
-            constant.append(distance < NEAR * length)
+            constant.append(is_near)
+    if balance <= 0:
+        return False
     return 2 * sum(varied) >= len(varied) if varied else bool(constant) and all(constant)
 
 
