@@ -172,6 +172,18 @@ def test_a_conversation_that_the_template_cannot_write_is_refused(role: str, sai
         make().read()
 
 
+def test_tool_calls_need_a_template_that_writes_them() -> None:
+    call = {"role": "assistant", "tool_calls": [{"function": {"name": "aye", "arguments": "{}"}}]}
+    write_chat([[*conversation(0)[:1], call]])
+    with pytest.raises(ConfigError, match="leaves out the tool_calls in conversation 1"):
+        make().read()
+    calls = "{% for call in m.tool_calls or [] %}{{ call.function.name }}{% endfor %}"
+    Path("base/chat_template.jinja").write_text(
+        TEMPLATE.replace("{{ m.content }}", calls + "{{ m.content }}")
+    )
+    assert WORDS.index("aye") in make().read()
+
+
 def test_conversations_need_a_template() -> None:
     with pytest.raises(ConfigError, match=r"has no chat template.*task\.tokenizer"):
         make(model="llama-nano").read()
@@ -301,3 +313,28 @@ def test_adapters_on_a_bf16_base_are_trained_in_fp32() -> None:
 def test_impossible_adapters_are_refused_before_the_run(change: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         prepare(load_recipe(Path("r.toml"), [f"task.{change}"]))
+
+
+def change_config(**changes: Any) -> None:
+    path = Path("base/config.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+
+
+def test_missing_weights_are_not_frozen_at_random() -> None:
+    change_config(num_hidden_layers=2)
+    with pytest.raises(ConfigError, match=r"lacks 9 weights, such as 'model\.layers\.1\."):
+        make(lora=gm.LoRA()).decoder.build()
+
+
+def test_a_quantised_model_without_its_library_is_refused() -> None:
+    change_config(quantization_config={"quant_method": "gptq", "bits": 4})
+    with pytest.raises(ConfigError, match=r"cannot load the model in .* not quantised"):
+        make().decoder.build()
+
+
+def test_a_config_with_infinity_is_trained() -> None:
+    sizes = {"hidden_size": 8, "num_heads": 2, "head_dim": 8, "n_groups": 1, "state_size": 2}
+    limit = [0.0, {"__float__": "Infinity"}]  # as transformers writes it
+    change_config(model_type="mamba2", time_step_limit=limit, chunk_size=4, **sizes)
+    model: Any = make(model="base/config.json").decoder.build()
+    assert model.config.time_step_limit[1] == float("inf")

@@ -164,6 +164,7 @@ def test_conversations_in_their_usual_forms(tmp_path: Path) -> None:
         read(tmp_path)
 
 
+HALVES = "either alone would lose the other; join them"
 REFUSED: dict[str, tuple[bytes | str, str]] = {
     "a.tar.gz": (as_archive("tar"), "it is a tar archive; unpack it"),
     "a.xlsx": (as_archive("zip"), "a zip archive or a workbook"),
@@ -181,6 +182,12 @@ REFUSED: dict[str, tuple[bytes | str, str]] = {
     "twice.csv": ("text,text\na,b\n", "several columns 'text'"),
     "latin.csv": ("text\na\nnée".encode("cp1252"), "line 3 is not in UTF-8"),
     "wrapped.json": (json.dumps({"data": ROWS}), r"jq -c '\.data\[\]'"),
+    "alpaca.json": ('[{"instruction": "a", "input": "", "output": "b"}]', HALVES),
+    "pairs.csv": ("Prompt,Completion\na,b\n", HALVES),
+    "pairs.parquet": (as_arrow(parquet.write_table, [{"question": "a", "answer": "b"}]), HALVES),
+    "bare.jsonl": (json.dumps(CHAT), 'put the messages of each conversation in a row {"messages"'),
+    "tokens.jsonl": ('{"input_ids": [1, 2]}', "tokens are not read; give the texts"),
+    "index.json": ('{"0": {"text": "a"}, "1": {}, "2": {}, "3": {}}', 'orient="records"'),
     "arrays.jsonl": (json.dumps(ROWS) + "\n[]", "line 2 follows an array"),
     "broken.jsonl": (LINES + b"{'text': 1}\n" + LINES, "line 7 is no JSON"),
     "roles.jsonl": ('{"messages": [{"content": "a"}]}', "each needs a 'role'"),
@@ -246,6 +253,13 @@ def test_the_files_of_a_folder(tmp_path: Path, wanted: str, others: str) -> None
     assert chosen.files == [tmp_path / name for name in wanted.split()]
     _, _, left_out = chosen.describe().partition("left out: ")
     assert all(name in left_out for name in others.split())
+
+
+def test_missing_shards_are_counted(tmp_path: Path) -> None:
+    put(tmp_path, {f"train-0000{number}-of-00003.parquet": b"" for number in (0, 2)})
+    assert "; only 2 of the 3 shards of train" in select_files(tmp_path).describe()
+    put(tmp_path, {"train-00001-of-00003.parquet": b""})
+    assert "shards of" not in select_files(tmp_path).describe().replace(str(tmp_path), "")
 
 
 def test_a_readme_alone_is_not_trained_on(tmp_path: Path) -> None:

@@ -120,8 +120,6 @@ def _for_counting(given: Any) -> Any:
         return [_for_counting(item) for item in given]
     if not isinstance(given, dict):
         return given
-    if given.keys() == {"__float__"} and given["__float__"] in ("Infinity", "-Infinity", "NaN"):
-        return float(given["__float__"])  # as transformers writes them
     return {key: _for_counting(value) for key, value in given.items() if not _UNUSED.fullmatch(key)}
 
 

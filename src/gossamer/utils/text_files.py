@@ -6,6 +6,7 @@ import json
 import os
 import re
 import tomllib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -57,12 +58,19 @@ def read_text(path: Path, bytes_max: int = FILE_BYTES_MAX) -> str:
 def read_json_table(path: Path) -> dict[str, Any]:
     """Return the JSON object in a file that a user gave. Raises `ConfigError`."""
     try:
-        content = parse_nested(json.loads, read_text(path, JSON_BYTES_MAX))
+        loads = partial(json.loads, object_hook=_special_float)
+        content = parse_nested(loads, read_text(path, JSON_BYTES_MAX))
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot read {str(path)!r}: {error}") from None
     if not isinstance(content, dict):
         raise ConfigError(f"{str(path)!r} holds no JSON object")
     return content
+
+
+def _special_float(table: dict[str, Any]) -> Any:
+    """Return the number for `{"__float__": "Infinity"}`, as transformers writes it."""
+    is_float = len(table) == 1 and table.get("__float__") in ("Infinity", "-Infinity", "NaN")
+    return float(table["__float__"]) if is_float else table
 
 
 def parse_toml(text: str) -> dict[str, Any]:

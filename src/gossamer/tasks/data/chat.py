@@ -41,6 +41,7 @@ class ChatTemplate:
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer = tokenizer
         self._checked_roles: set[str] = set()
+        self._writes_tool_calls = False
         self._num_encoded = 0
         self.size = tokenizer.size
         settings = tokenizer.path.with_name(_SETTINGS)
@@ -119,6 +120,8 @@ class ChatTemplate:
         """Raise `ConfigError` for a role that the template skips, as many do with unknown ones."""
         for index, message in enumerate(messages):
             role = message["role"]
+            if message.get("tool_calls") and not self._writes_tool_calls:
+                self._check_tool_calls(messages, index, name)
             if role in self._checked_roles or message.get("tool_calls"):
                 continue
             marked = [*messages[:index], {**message, "content": _MARK}, *messages[index + 1 :]]
@@ -128,6 +131,20 @@ class ChatTemplate:
                     f"rename the role (usual: system, user, assistant), or remove such messages"
                 )
             self._checked_roles.add(role)
+
+    def _check_tool_calls(self, messages: Messages, index: int, name: str) -> None:
+        """Raise `ConfigError` if the text is the same without the tool calls of a message."""
+        bare = {key: value for key, value in messages[index].items() if key != "tool_calls"}
+        try:
+            without = self._text([*messages[:index], bare, *messages[index + 1 :]], name)
+        except ConfigError:  # the template insists on a call before its result
+            without = None
+        if without == self._text(messages, name):
+            raise ConfigError(
+                f"the chat template leaves out the tool_calls in {name}; write them in the "
+                f"message's content, or set task.tokenizer to one with another template"
+            )
+        self._writes_tool_calls = True
 
     def encode(self, text: str) -> list[int]:
         """Return the tokens of a user's message, up to where the assistant's answer begins."""

@@ -15,6 +15,8 @@ Document = str | Conversation
 
 DEFAULT_COLUMN = "text"
 _CHAT_COLUMNS = ("messages", "conversations", "conversation")
+_QUESTION_COLUMNS = ("instruction", "prompt", "question", "query", "problem", "input")
+_ANSWER_COLUMNS = ("output", "completion", "response", "answer", "solution", "chosen")
 _SHAREGPT_KEYS = {"from": "role", "value": "content"}
 _SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 
@@ -116,8 +118,32 @@ def _message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
     return {**message, "role": _SHAREGPT_ROLES.get(role.lower(), role.lower()), "content": content}
 
 
+def advice_for_columns(names: Collection[str]) -> str | None:
+    """Return what to do about a table of which no single column is a document, if it is one."""
+    known = {name.strip().casefold(): name for name in names}
+    question, answer = (
+        next((known[name] for name in usual if name in known), None)
+        for usual in (_QUESTION_COLUMNS, _ANSWER_COLUMNS)
+    )
+    if question and answer:
+        return (
+            f"it has {question!r} and {answer!r}, and task.column set to either alone would lose "
+            f"the other; join them in a column 'text', or in a column 'messages' as "
+            f'[{{"role": "user", "content": ...}}, {{"role": "assistant", "content": ...}}]'
+        )
+    if known.keys() in ({"role", "content"}, _SHAREGPT_KEYS.keys()):
+        return 'put the messages of each conversation in a row {"messages": [...]}'
+    if "input_ids" in known and known.keys() <= {"input_ids", "attention_mask", "labels"}:
+        return "tokens are not read; give the texts that they were made from"
+    return None
+
+
 def _advice(row: Mapping[str, Any]) -> str:
     """Return what to do about a row without the column."""
+    if advice := advice_for_columns(row):
+        return advice
+    if "0" in row:  # pandas's index
+        return 'each row must be an object of its own; in pandas use orient="records"'
     usable = [name for name, value in row.items() if isinstance(value, str)]
     for name, value in row.items():
         if value and _is_list_of_objects(value) and {"role", "from"} & set(value[0]):

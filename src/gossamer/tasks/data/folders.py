@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +19,7 @@ _NAMED_MAX = 5  # files of one kind that a message names
 _SPLIT = re.compile(
     r"(?<![^-._0-9])(train(?:ing)?|valid(?:ation)?|val|dev|test(?:ing)?|eval(?:uation)?)(?![^-._0-9])"
 )
-_SHARD = re.compile(r"-\d{5}-of-\d{5}")
+_SHARD = re.compile(r"-\d{5}-of-(\d{5})")
 _METADATA = re.compile(r"dataset_(infos?|dict)\.json|dataset-metadata\.json|metadata\.[ct]sv")
 _BESIDE_DATASET_INFO = re.compile(r"state\.json|cache-\w+\.arrow")  # of `save_to_disk` and `map`
 _ABOUT = re.compile(
@@ -51,11 +52,23 @@ class DataFiles:
     def describe(self) -> str:
         """Return the files that are read and those that are not, for people."""
         if len(self.files) == 1 and not self.left_out:
-            return str(self.files[0])
+            return f"{self.files[0]}{self._describe_shards()}"
         # Files that may be meant for tests must not vanish in "and 9 more".
         read = self._names(sorted(self.files, key=lambda path: self.split_of(path) != "other"))
         count = f"{len(self.files):,} files" if len(self.files) > 1 else "1 file"
-        return f"{count} in {self.root} ({read}){self.describe_left_out()}"
+        return f"{count} in {self.root} ({read}){self._describe_shards()}{self.describe_left_out()}"
+
+    def _describe_shards(self) -> str:
+        """Return a remark on the first split that lacks shards, as after a broken download."""
+        counts = Counter(
+            (path.with_name(path.name[: shard.start()] or "shards"), int(shard[1]))
+            for path in self.files
+            if (shard := _SHARD.search(path.name))
+        )
+        for (split, total), count in counts.items():
+            if count < total:
+                return f"; only {count:,} of the {total:,} shards of {self._names([split])}"
+        return ""
 
     def describe_left_out(self) -> str:
         """Return the end of a sentence, with the files that are not read; empty if all are."""

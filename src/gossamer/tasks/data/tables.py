@@ -17,7 +17,7 @@ from itertools import chain
 from typing import IO, Any
 
 from gossamer.errors import nearest
-from gossamer.tasks.data.documents import columns_read, find_column, too_long
+from gossamer.tasks.data.documents import advice_for_columns, columns_read, find_column, too_long
 from gossamer.tasks.data.tokenizer import library
 from gossamer.utils.limits import RECORD_LINES_MAX, RECORD_MAX, NestedTooDeeply
 from gossamer.utils.text_files import decode
@@ -50,7 +50,8 @@ def _columns_among(column: str, names: list[str]) -> list[str]:
     """Return the columns to read, first that which `column` means. Raises `ValueError`."""
     name = find_column(column, names)
     if name is None:
-        raise ValueError(f"it has no column {column!r}; set task.column: {nearest(column, names)}")
+        advice = advice_for_columns(names) or f"set task.column: {nearest(column, names)}"
+        raise ValueError(f"it has no column {column!r}; {advice}")
     return columns_read(name, names)
 
 
@@ -173,6 +174,8 @@ def csv_rows(file: IO[bytes], column: str) -> Rows:
         )
         names = next(reader)
         if (name := find_column(column, names)) is None:
+            if advice := advice_for_columns(names):
+                raise ValueError(f"it has no column {column!r}; {advice}")
             raise ValueError(
                 f"its first row must name the columns, and {first.strip()[:80]!r} has no "
                 f"{column!r}; set task.column to one of them, or make the header the first row"

@@ -83,7 +83,7 @@ class Adapted(Decoder):
     def build(self) -> nn.Module:
         """Return the base model with new adapters, which do not change its predictions yet."""
         lora = self._lora
-        base = self._base.build(_DTYPES[lora.base_dtype])
+        base = self._base.build(_DTYPES[lora.base_dtype], frozen=True)
         config = self._peft.LoraConfig(
             task_type="CAUSAL_LM",
             r=lora.rank,

@@ -199,14 +199,14 @@ class Pretrained(Decoder):
             )
         return config
 
-    def build(self, dtype: torch.dtype = torch.float32) -> nn.Module:
+    def build(self, dtype: torch.dtype = torch.float32, *, frozen: bool = False) -> nn.Module:
         """Return a model with the folder's weights, or with new ones, all of one type.
 
         On the meta device no weights are read.
         """
         is_real = torch.get_default_device().type != "meta"
         if self.source.is_dir() and is_real:
-            model = self.read(self.source, dtype)
+            model = self.read(self.source, dtype, frozen=frozen)
         else:
             with _quiet(self._library):
                 model = _cast(self._library.AutoModelForCausalLM.from_config(self._config), dtype)
@@ -248,8 +248,13 @@ class Pretrained(Decoder):
             shutil.copyfile(given, folder / GENERATION)
         self.tokenizer.copy_to(folder)
 
-    def read(self, folder: Path, dtype: torch.dtype = torch.float32) -> nn.Module:
-        """Return the model of a folder. Raises `ConfigError` if its weights cannot be read."""
+    def read(
+        self, folder: Path, dtype: torch.dtype = torch.float32, *, frozen: bool = False
+    ) -> nn.Module:
+        """Return the model of a folder. Raises `ConfigError` if its weights cannot be read.
+
+        Missing weights are drawn at random, which is refused if they are to be `frozen`.
+        """
         options = {"use_safetensors": True, "local_files_only": True}
         if hasattr(self._library.PreTrainedModel, "set_use_kernels"):
             # By default newer versions replace layers with code from the hub when training begins
@@ -257,13 +262,24 @@ class Pretrained(Decoder):
             options["use_kernels"] = False
         with _quiet(self._library):
             try:
-                model: nn.Module = self._library.AutoModelForCausalLM.from_pretrained(
-                    folder, config=self._config, **options
+                model, loaded = self._library.AutoModelForCausalLM.from_pretrained(
+                    folder, config=self._config, output_loading_info=True, **options
                 )
+            except ImportError as error:
+                raise ConfigError(
+                    f"transformers cannot load the model in {str(folder)!r} "
+                    f"({shorten(str(error), 200)}); a recipe needs weights that are not quantised"
+                ) from None
             except (OSError, ValueError, RuntimeError, SafetensorError) as error:
                 raise ConfigError(
                     f"no weights in {str(folder)!r}: {error}; for new ones, name its {CONFIG}"
                 ) from None
+        if frozen and (missing := sorted(loaded["missing_keys"])):
+            raise ConfigError(
+                f"the model in {str(folder)!r} lacks {len(missing)} weights, such as "
+                f"{missing[0]!r}, which would stay random and not be saved; take a model whose "
+                f"files fit its {CONFIG}, or leave lora out"
+            )
         return _cast(model, dtype)
 
 
