@@ -338,3 +338,10 @@ def test_a_config_with_infinity_is_trained() -> None:
     change_config(model_type="mamba2", time_step_limit=limit, chunk_size=4, **sizes)
     model: Any = make(model="base/config.json").decoder.build()
     assert model.config.time_step_limit[1] == float("inf")
+
+
+def test_an_export_in_fp32_does_not_claim_to_be_quantised(tmp_path: Path) -> None:
+    change_config(quantization_config={"quant_method": "fp8"})
+    decoder = make(model="base/config.json").decoder
+    decoder.write(decoder.build().state_dict(), tmp_path / "out")
+    assert "quantization_config" not in (tmp_path / "out/config.json").read_text()

@@ -10,6 +10,7 @@ import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
@@ -238,9 +239,11 @@ class Pretrained(Decoder):
 
     def write(self, state: Mapping[str, Tensor], folder: Path) -> None:
         """Write the model with `transformers`."""
+        config = deepcopy(self._config)
+        vars(config).pop("quantization_config", None)  # the trained weights are fp32
         with torch.random.fork_rng(devices=[]), _quiet(self._library):
             with torch.device("cpu" if state else "meta"):
-                model = self._library.AutoModelForCausalLM.from_config(self._config).float()
+                model = self._library.AutoModelForCausalLM.from_config(config).float()
             model.load_state_dict(state, strict=False)  # a tied weight may be stored once
             model.save_pretrained(folder, state_dict=None if state else {})
         given = self.source / GENERATION
