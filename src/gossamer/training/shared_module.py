@@ -11,7 +11,7 @@ from gossamer.errors import ConfigError
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import ParameterLayout, plain_name
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
-from gossamer.training.watch import StateWatch
+from gossamer.training.watch import StateWatch, warnings_of_averages
 
 _LOOK_EVERY = 64  # batches; before that at each power of two
 
@@ -45,6 +45,8 @@ class SharedModuleCheck:
         self._watch = StateWatch(model, exchanged, all_may_be_caches=True)
         self._num_batches = 0
         self._has_warned = False
+        for message in warnings_of_averages(model):
+            _log.warning("%s", message)
 
     def after_batch(self) -> None:
         """Count a batch, and at times look at the model. Raises `ConfigError`."""

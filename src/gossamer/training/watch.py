@@ -15,6 +15,7 @@ from typing import Literal
 
 import torch
 from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
 
 from gossamer.sharding.crc import crc32
 from gossamer.training.layout import plain_name
@@ -97,6 +98,20 @@ class StateWatch:
                     continue
             found.append(each)
         return found
+
+
+def warnings_of_averages(model: nn.Module) -> list[str]:
+    """Return a warning for each `AveragedModel` in a model, unless it is frozen.
+
+    PyTorch leaves its copy of the weights trainable.
+    """
+    return [
+        f"{plain_name(path)!r} is an AveragedModel with trainable parameters, so that they are "
+        f"sent in each round, and an outer optimizer moves them away from the average. Freeze it "
+        f"with `requires_grad_(False)` before `gm.join`; in a task, keep the average in buffers"
+        for path, module in model.named_modules()
+        if isinstance(module, AveragedModel) and any(p.requires_grad for p in module.parameters())
+    ]
 
 
 def _fingerprint(value: object) -> _Fingerprint:

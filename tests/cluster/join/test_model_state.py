@@ -162,6 +162,16 @@ def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
     assert torch.equal(joiner.teacher[0].weight, averages[steps])
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_an_averaged_model_that_would_get_outer_steps_is_named(is_frozen: bool) -> None:
+    average = torch.optim.swa_utils.AveragedModel(network()).requires_grad_(not is_frozen)
+    own = UserEngine(nn.ModuleDict({"student": network(), "ema": average}))
+    own.begin()
+    told = list(own.new_warnings())
+    own.close()
+    assert ["'ema' is an AveragedModel" in each for each in told] == [True] * (not is_frozen)
+
+
 def freeze_later(
     folder: Path, method: gm.Method, step: int
 ) -> list[tuple[dict[int, Tensor], list[str]]]:

@@ -16,7 +16,7 @@ from gossamer.cluster.join.site import Site, share_of, whole_of
 from gossamer.comm.manifest import is_sendable
 from gossamer.errors import ConfigError
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.training.watch import StateWatch, Watched
+from gossamer.training.watch import StateWatch, Watched, warnings_of_averages
 
 _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
 
@@ -38,6 +38,7 @@ class KeptState:
         self._kept: set[str] = set()  # membership tests only
         self._lost_kinds: set[str] = set()  # membership tests only
         self._warnings = warnings
+        warnings.extend(warnings_of_averages(model))
 
     @property
     def numel_max(self) -> int:
