@@ -74,8 +74,8 @@ def test_the_velocity_of_layers_that_began_at_zero_is_no_point(of_others: float)
 
     drawn, from_zero = START.clone(), 0.01 * GRADIENTS[0]
     optimizer = Classical([drawn, from_zero])
-    optimizer.state[drawn] = {"velocity": of_others * GRADIENTS[1], "slow": drawn.clone()}
-    optimizer.state[from_zero] = {"velocity": from_zero.clone(), "slow": torch.zeros(24)}
+    optimizer.state[drawn] = {"update": of_others * GRADIENTS[1], "slow": drawn.clone()}
+    optimizer.state[from_zero] = {"update": from_zero.clone(), "slow": torch.zeros(24)}
     points = WeightPoints([optimizer])
     points.observe()
     assert points.kinds == {"0 state slow"}
@@ -92,6 +92,27 @@ def test_squared_gradients_that_begin_at_one_are_no_point_of_a_normalisation() -
     points = WeightPoints([optimizer])
     points.observe()
     assert not points.kinds
+
+
+class OwnASGD(torch.optim.ASGD):
+    pass
+
+
+@pytest.mark.parametrize("kind", [torch.optim.ASGD, OwnASGD])
+def test_the_average_of_asgd_stays_that_of_the_weights_after_its_steps(kind: type) -> None:
+    weights, visited = START.clone(), []
+    optimizer = kind([weights], lr=0.05, t0=0)
+    points = WeightPoints([optimizer])
+    for gradient in GRADIENTS:
+        weights.grad = gradient
+        optimizer.step()
+        visited.append(weights.clone())
+        points.observe()
+        points.mark()
+        weights.add_(SHIFT)
+        points.follow()
+    # PyTorch's average begins with the second step.
+    torch.testing.assert_close(optimizer.state[weights]["ax"], torch.stack(visited[1:]).mean(0))
 
 
 class WithModes(torch.optim.SGD):

@@ -22,8 +22,9 @@ COMPARED = 8  # tensors at either end of the model that are compared
 
 _DEPTH = 4  # of containers that are searched; they may contain themselves
 _IN_ATTRIBUTE = "attribute"
-# PyTorch's names. By their values alone, those that begin at one would pass for normalisations.
-_MOMENTS = (" exp_avg", " exp_avg_sq", " momentum_buffer", " square_avg", " sum")
+# Usual names of what may lie near the weights, but does not pull them back: ASGD's average, moments
+# that begin at one as normalisations do, and the velocity of a model that begins at zero.
+_NO_POINTS = (" ax", " exp_avg_sq", " square_avg", " sum", " momentum_buffer", " velocity")
 
 Pairs = list[tuple[Tensor, Tensor]]
 """Parameters, each with a tensor of the optimizer that has as many values."""
@@ -49,9 +50,7 @@ class WeightPoints:
 
     def __init__(self, layers: Sequence[Any]) -> None:
         self._layers = layers
-        self.is_watched = not all(
-            is_pytorchs(layer) and not isinstance(layer, torch.optim.ASGD) for layer in layers
-        )
+        self.is_watched = not all(map(is_pytorchs, layers))
         self.kinds: set[str] = set()
         self.marked: dict[Tensor, Tensor] = {}
         self.moved_by_others: Callable[[], Iterable[Tensor]] = tuple
@@ -59,7 +58,7 @@ class WeightPoints:
     def observe(self) -> None:
         """Add the places whose tensors now lie near the weights to `kinds`."""
         for kind, pairs in self._candidates().items():
-            if kind not in self.kinds and not kind.endswith(_MOMENTS) and _are_near(pairs):
+            if kind not in self.kinds and not kind.endswith(_NO_POINTS) and _are_near(pairs):
                 self.kinds.add(kind)
 
     def mark(self) -> None:
