@@ -364,8 +364,9 @@ class WorkerContext(Outlet, Mail):
             raise PayloadInvalid(str(error)) from None
 
     def _note_cause(self, src: int, tag: Tag, error: CommError) -> None:
-        # A copy has no traceback, which would keep the payloads of its frames in memory.
-        self._recv_errors.setdefault((tag.kind, src), copy.copy(error))
+        # Without the traceback, which would keep the payloads of its frames in memory.
+        bare = type(error).__new__(type(error), *error.args)
+        self._recv_errors.setdefault((tag.kind, src), bare)
 
     def waiting_for(self, peers: Sequence[int]) -> AbstractContextManager[None]:
         if self.patience is None or not peers:
