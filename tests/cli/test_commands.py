@@ -171,7 +171,7 @@ def test_the_versions_are_on_one_line(gossamer: Gossamer) -> None:
 
 
 def test_a_shipped_recipe_is_printed_as_a_start(gossamer: Gossamer, folder: Path) -> None:
-    assert gossamer("recipes").out.splitlines()[0].startswith("cluster ")
+    assert gossamer("recipes").out.splitlines()[0].startswith("chat ")
     (folder / "my.toml").write_text(gossamer("recipes", "digits").out)
     assert load_recipe(folder / "my.toml") == load_recipe(Path("digits"))
     assert gossamer("recipes", "digit").error_line.endswith("did you mean 'digits'?")
@@ -582,7 +582,7 @@ def test_a_program_without_stdout_and_stderr_runs_all_the_same(folder: Path) -> 
         (["trian"], "Did you mean 'train'"),
         (["report"], "Missing argument 'RUN...' (see: gossamer report --help)"),
         (["train"], "gossamer recipes lists the shipped ones"),
-        (["train", "missing"], "shipped recipes: cluster, demo, digits"),
+        (["train", "missing"], "shipped recipes: chat, cluster, demo, digits"),
         (["report", "."], "it has no config.toml; give one of the runs in it: o"),
         (["train", "o"], "'o' is a folder; give a TOML file, such as 'o/config.toml'"),
         (["status", "missing"], "no folder 'missing'; give the folder of a run, or the HOST:PORT"),
