@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from threading import get_ident
 from typing import Any, Protocol
 
@@ -215,6 +216,8 @@ class UserOptimizer:
                     f"which does not train it here; pass the same to `optimizer=` on all workers, "
                     f"in the same order. {_ADD_EARLY}"
                 )
+            if of not in known and of.isdecimal():  # the first release saved by position
+                of = next(islice(trained[number], int(of), None), of)
             if of in trained[number] or of == OWN or not is_in_group(key):
                 states[number].setdefault(trained[number].get(of, of), {})[key] = value
         for state, given in zip(self._states, states, strict=True):
