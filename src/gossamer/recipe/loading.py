@@ -361,6 +361,20 @@ def with_changes(recipe: Recipe, changes: Sequence[str], *, base: Path | None = 
     return build_recipe(apply_overrides(tables, changes), base=base or Path.cwd())
 
 
+def with_one_worker(recipe: Recipe) -> Recipe:
+    """Return the baseline of a recipe: its fastest worker alone, without links or faults."""
+    train, timing = recipe.train, recipe.timing
+    step_time = timing.step_time / max(timing.speeds or (1.0,))
+    alone = {
+        "train": train.model_copy(update={"workers": 1, "batch_sizes": None, "tokens": None}),
+        "timing": timing.model_copy(update={"speeds": None, "step_time": step_time}),
+        "method": parse_method({"name": "local_sgd", "inner_steps": recipe.method.inner_steps}),
+        "network": Network(),
+        "faults": Faults(),
+    }
+    return recipe.model_copy(update=alone)
+
+
 def first_difference(old: Recipe, new: Recipe, *, ignore: Sequence[str] = ()) -> str | None:
     """Describe the first dotted key in which two recipes differ; None if they are equal.
 

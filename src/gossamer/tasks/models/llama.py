@@ -75,6 +75,10 @@ SHAPES: dict[str, LlamaShape] = {
     "llama-pico": LlamaShape(
         dim=32, num_layers=1, num_heads=1, num_kv_heads=1, ffn_dim=64, max_length=512
     ),
+    # For claims about layers and fragments, which one layer cannot show.
+    "llama-pico-deep": LlamaShape(
+        dim=32, num_layers=4, num_heads=1, num_kv_heads=1, ffn_dim=64, max_length=512
+    ),
     "llama-nano": LlamaShape(
         dim=64, num_layers=2, num_heads=2, num_kv_heads=1, ffn_dim=128, max_length=512
     ),
