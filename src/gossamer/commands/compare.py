@@ -85,6 +85,22 @@ TriesOption = Annotated[
         metavar="N", min=1, help="Number of runs in the search of --tune, for each method."
     ),
 ]
+AloneOption = Annotated[
+    bool,
+    typer.Option(
+        "--alone",
+        help="Add a row for one worker alone, and show how soon the others reach its final loss.",
+    ),
+]
+AloneRoundsOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        min=1,
+        help="Like --alone, with N rounds for that worker: more than the recipe's make a target "
+        "that is harder to reach.",
+    ),
+]
 JobsOption = Annotated[
     int,
     typer.Option(
@@ -110,6 +126,8 @@ def compare(
     seeds: SeedsOption = None,
     ranges: TuneOption = None,
     tries: TriesOption = 8,
+    alone: AloneOption = False,
+    alone_rounds: AloneRoundsOption = None,
     jobs: JobsOption = 1,
     on: OnOption = "local",
     out: OutOption = None,
@@ -127,6 +145,8 @@ def compare(
 
         gossamer compare digits --method diloco --method local_mixvr --seeds 5
 
+        gossamer compare digits --alone --set measure.every=1
+
         gossamer compare digits --sweep method.inner_steps=20,50,100 --jobs 4
 
         gossamer compare digits --tune train.learning_rate=1e-3..1e-1 --seeds 5
@@ -136,32 +156,34 @@ def compare(
         gossamer compare --resume runs/compare-1
     """
     from gossamer.recipe.loading import load_recipe
-    from gossamer.report.comparison import Comparison, Tuning, entries_of, key_of, lacking_keys
+    from gossamer.report.comparison import (
+        ALONE,
+        Comparison,
+        Tuning,
+        entries_of,
+        key_of,
+        lacking_keys,
+    )
 
+    alone = alone or alone_rounds is not None
     if resume is not None:
-        if any((recipe, methods, changes, sweeps, seeds, ranges, out)):
+        if any((recipe, methods, changes, sweeps, seeds, ranges, alone, out)):
             raise ConfigError(
                 "--resume takes all runs from its folder; give only --jobs, --on and --json with it"
             )
-        comparison = Comparison.reopen(resume)
-        if older := comparison.runs_of_older_code():
-            print_note(
-                f"your own code has changed since these runs began: {', '.join(map(str, older))}; "
-                f"to run them again with the new code, remove their folders first"
-            )
-        if failed := [run.path for run in comparison.runs() if run.has_failed]:
-            print_note(
-                f"not run again, as they would fail again: {', '.join(map(str, failed))}; if you "
-                f"have mended the cause, remove their folders first"
-            )
-        run_comparison(comparison, jobs=jobs, on=on, json=json)
+        run_comparison(_reopened(resume), jobs=jobs, on=on, json=json)
         return
-    if recipe is None or not any((methods, sweeps, seeds, ranges)):
-        raise ConfigError("give a RECIPE and --method, --sweep, --seeds or --tune; or --resume DIR")
+    if recipe is None or not any((methods, sweeps, seeds, ranges, alone)):
+        raise ConfigError(
+            "give a RECIPE and --method, --alone, --sweep, --seeds or --tune; or --resume DIR"
+        )
+    written = [*([ALONE] if alone else []), *(methods or [""])]
     keys = [key_of(text) for text in (*(sweeps or []), *(ranges or []))]
     _check_keys(keys)
+    if alone_rounds is not None and "train.rounds" in map(key_of, ranges or []):
+        raise ConfigError("--alone-rounds and --tune both set train.rounds; give one of them")
     axes = _axes_of(sweeps or [])
-    num_labels = len(methods or [""]) * math.prod(map(len, axes))
+    num_labels = len(written) * math.prod(map(len, axes))
     check_limit(
         num_labels * ((seeds or 1) + (tries if ranges else 0)),
         RUNS_MAX,
@@ -171,19 +193,51 @@ def compare(
     base = load_recipe(recipe, changes or [])
     if (jobs > 1 or on == "ray") and base.run.threads is None:  # the same bits wherever they run
         base = base.model_copy(update={"run": base.run.model_copy(update={"threads": 1})})
-    lacking = lacking_keys(base, methods or [""], keys)
+    lacking = lacking_keys(base, written, keys)
+    if alone_rounds is not None and "train.rounds" in keys:
+        lacking[ALONE].append("train.rounds")
     entries = entries_of(
-        methods or [""],
+        written,
         own=base.method.name,
         points=list(itertools.product(*axes)),
         seeds=[None] if seeds is None else range(base.seed, base.seed + seeds),
         lacking=lacking,
+        alone_rounds=alone_rounds,
     )
     tuning = Tuning(tuple(ranges), tries, base.seed + (seeds or 1)) if ranges else None
     check_all(base, entries, tuning)
     _tell_of_baselines(lacking)
+    if alone:
+        _tell_of_measurements(base)
     comparison = Comparison.create(out, base, entries, tuning=tuning)
     run_comparison(comparison, jobs=jobs, on=on, json=json)
+
+
+def _reopened(path: Path) -> Comparison:
+    """Return the comparison in a folder, and say which of its runs will not be repeated."""
+    from gossamer.report.comparison import Comparison
+
+    comparison = Comparison.reopen(path)
+    if older := comparison.runs_of_older_code():
+        print_note(
+            f"your own code has changed since these runs began: {', '.join(map(str, older))}; "
+            f"to run them again with the new code, remove their folders first"
+        )
+    if failed := [run.path for run in comparison.runs() if run.has_failed]:
+        print_note(
+            f"not run again, as they would fail again: {', '.join(map(str, failed))}; if you "
+            f"have mended the cause, remove their folders first"
+        )
+    return comparison
+
+
+def _tell_of_measurements(base: Recipe) -> None:
+    every, rounds = base.measure.every, base.train.rounds
+    if every != 1 and rounds < 10 * (every or rounds):
+        print_note(
+            f"measure.every = {every} gives few evaluations in {rounds} rounds, so the time to the "
+            f"loss of one worker alone is rough; add --set measure.every=1"
+        )
 
 
 def _tell_of_baselines(lacking: Mapping[str, Sequence[str]]) -> None:

@@ -6,8 +6,9 @@ methods.json       the runs in order: label, folder, method as it was written, c
 <folder>/          a run folder
 tries/             a comparison of its own: the runs by which settings were tuned
 comparison.json    {"schema_version", "rows": [...]}, once all are done: of each run "label", its
-                   summary, "failure", "equal_time_s" and "equal_time_eval_loss"; and "over_seeds",
-                   a row for each label (see `gossamer.report.over_seeds`)
+                   summary, "failure", "equal_time_s", "equal_time_eval_loss", "is_alone",
+                   "target_loss", "time_to_target_s" and "speedup" (see `with_targets`); and
+                   "over_seeds", a row for each label (see `gossamer.report.over_seeds`)
 """
 
 from __future__ import annotations
@@ -22,8 +23,16 @@ import torch
 
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
-from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
-from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
+from gossamer.recipe.loading import (
+    Recipe,
+    dump_recipe,
+    load_recipe,
+    variant,
+    with_changes,
+    with_one_worker,
+)
+from gossamer.report.alone import reaching
+from gossamer.report.outcomes import Events, Row, row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.run_folder import (
     RunFolder,
@@ -38,6 +47,10 @@ from gossamer.utils.shell import gossamer_command
 
 _NAME_MAX = 200  # of a run's folder; file systems take 255 bytes
 
+ALONE = "alone"  # in place of a written method: one worker alone
+# Sections and keys of a recipe that mean nothing to one worker alone.
+_NOT_ALONE = ("method", "network", "faults", "train.workers", "train.batch_sizes", "train.tokens")
+
 
 @dataclass(frozen=True, slots=True)
 class ComparedRun:
@@ -46,7 +59,7 @@ class ComparedRun:
     Args:
         label: its method and changes; runs that differ in nothing but their seed share it.
         folder: its name in the comparison's.
-        written: the method, NAME[:key=value,...]; "" for the recipe's own.
+        written: the method, NAME[:key=value,...]; "" for the recipe's own; or `ALONE`.
         changes: KEY=VALUE for the recipe with that method.
         seed: None for the recipe's own.
     """
@@ -62,6 +75,11 @@ class ComparedRun:
         """Return a name that no other run of the comparison has."""
         return self.label if self.seed is None else f"{self.label}, seed {self.seed}"
 
+    @property
+    def is_alone(self) -> bool:
+        """Return whether this is the baseline of one worker alone."""
+        return self.written == ALONE
+
     def recipe(self, base: Recipe, directory: Path | None = None) -> Recipe:
         """Return the run's own recipe. Raises `ConfigError` where there can be none.
 
@@ -72,9 +90,11 @@ class ComparedRun:
             base: the recipe that the runs have in common.
             directory: the folder that relative paths begin at; None: the working directory.
         """
-        recipe = variant(base, self.written, base=directory) if self.written else base
+        recipe = _with_method(base, self.written, directory)
         changes = [*self.changes, *([] if self.seed is None else [f"seed={self.seed}"])]
         recipe = with_changes(recipe, changes, base=directory) if changes else recipe
+        if self.is_alone:  # after the changes, which may make another worker the fastest
+            recipe = with_one_worker(recipe)
         if "train.rounds" in map(key_of, self.changes):
             return recipe
         return with_steps_of(base, recipe)
@@ -107,8 +127,14 @@ def key_of(change: str) -> str:
     return change.partition("=")[0].strip()
 
 
+def _with_method(base: Recipe, written: str, directory: Path | None) -> Recipe:
+    if written == ALONE:
+        return base.model_copy(update={"method": with_one_worker(base).method})
+    return variant(base, written, base=directory) if written else base
+
+
 def _method_of(base: Recipe, written: str, directory: Path | None) -> Method:
-    return (variant(base, written, base=directory) if written else base).method
+    return _with_method(base, written, directory).method
 
 
 def lacking_keys(
@@ -122,6 +148,8 @@ def lacking_keys(
     def lacks(text: str, key: str) -> bool:
         method = _method_of(base, text, directory)
         section, name, *_ = *key.split("."), ""
+        if text == ALONE:
+            return section in _NOT_ALONE or f"{section}.{name}" in _NOT_ALONE
         if section == "method":
             return name not in type(method).model_fields
         return section == "train" and name in OWN_STEPS and method.makes_own_steps
@@ -137,6 +165,7 @@ def entries_of(
     points: Sequence[Sequence[str]] = ((),),
     seeds: Sequence[int | None] = (None,),
     lacking: Mapping[str, Collection[str]] | None = None,
+    alone_rounds: int | None = None,
 ) -> list[ComparedRun]:
     """Return a run for each method, each point of a sweep and each seed.
 
@@ -145,6 +174,7 @@ def entries_of(
         own: what the recipe's own method is called.
         points: of a sweep, the changes of each.
         lacking: see `lacking_keys`. Points that differ only in those keys give one run.
+        alone_rounds: rounds of `ALONE`; None: as many as the others.
 
     Labels and folders of methods that are repeated get a number.
     """
@@ -158,11 +188,13 @@ def entries_of(
         runs += [(text, point) for point in (dict.fromkeys(kept) if left_out else kept)]
     for text, changes in runs:
         label = _unique(label_with(text or own, changes), labels)
+        own_length = text == ALONE and alone_rounds is not None
+        rounds = (f"train.rounds={alone_rounds}",) if own_length else ()
         for seed in seeds:
             name = label if len(seeds) == 1 else f"{label} seed {seed}"
             name = re.sub(r"[^A-Za-z0-9_.+=-]+", "-", name)[:_NAME_MAX].strip("-.") or "run"
             folder = _unique(name, folders, str.lower)  # some file systems ignore the case
-            entries.append(ComparedRun(label, folder, text, changes, seed))
+            entries.append(ComparedRun(label, folder, text, (*changes, *rounds), seed))
     return entries
 
 
@@ -171,6 +203,42 @@ def label_with(name: str, changes: Sequence[str]) -> str:
     keys_and_values = (change.partition("=") for change in changes)
     pairs = (f"{key.rpartition('.')[2]}={value}" for key, _, value in keys_and_values)
     return " ".join([name, *pairs])
+
+
+def with_targets(
+    entries: Sequence[ComparedRun], rows: Sequence[Row], measured: Sequence[Events]
+) -> list[dict[str, Any]]:
+    """Return the rows with `is_alone`, and with how soon they reach the loss of one worker alone.
+
+    A run's baseline has its seed, and its values of swept settings outside `[train]`, such as the
+    model. Where that leaves several, as in a sweep of the learning rate, it is the best of them. A
+    baseline that has failed or not ended sets no target.
+
+    Args:
+        rows: one for each entry, with `failure`.
+        measured: of each entry the events of the kind "measure".
+    """
+    alone = [(entry, row) for entry, row in zip(entries, rows, strict=True) if entry.is_alone]
+
+    def baseline(entry: ComparedRun) -> Row | None:
+        candidates = [
+            (sum(c in entry.changes and not c.startswith("train.") for c in other.changes), row)
+            for other, row in alone
+            if other.seed == entry.seed
+        ]
+        most = max((shared for shared, _ in candidates), default=0)
+        ended = [row for shared, row in candidates if shared == most and _has_final_loss(row)]
+        return min(ended, key=lambda row: row["eval_loss"], default=None)
+
+    return [
+        {**row, "is_alone": entry.is_alone, **reaching(baseline(entry), events)}
+        for entry, row, events in zip(entries, rows, measured, strict=True)
+    ]
+
+
+def _has_final_loss(row: Row) -> bool:
+    is_summary = "rounds" in row  # `row_so_far` has only the rounds that are done
+    return is_summary and row["failure"] is None and row.get("eval_loss") is not None
 
 
 class Comparison:
@@ -307,7 +375,7 @@ class Comparison:
         return any(run.is_finished for run in self.runs())
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return each run's summary with its label, its loss at equal time and how it failed.
+        """Return each run's summary with its label, how it failed and how it compares in time.
 
         A run that ended with an error has the figures that were known by then. Raises `ConfigError`
         where a run is missing.
@@ -325,7 +393,8 @@ class Comparison:
             }
             for entry, run in zip(self.entries, runs, strict=True)
         ]
-        return with_equal_time(rows, [run.events("measure") for run in runs])
+        measured = [run.events("measure") for run in runs]
+        return with_equal_time(with_targets(self.entries, rows, measured), measured)
 
     def discard(self) -> None:
         """Remove what `create` has made here, unless a run is in it."""

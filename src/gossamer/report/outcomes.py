@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import RunFailed
+from gossamer.report.alone import words_of_target
 from gossamer.report.over_seeds import words_over_seeds
 from gossamer.utils.units import format_duration
 
@@ -107,9 +108,12 @@ def with_equal_time(rows: Sequence[Row], measured: Sequence[Events]) -> list[dic
 
 
 def plain_words(rows: Sequence[Row]) -> list[str]:
-    """Return what a comparison shows, in a sentence or two; none where nothing was compared."""
-    if any(row.get("seeds") for row in rows):
-        return words_over_seeds(rows)
+    """Return what a comparison shows, in a few sentences; none where nothing was compared."""
+    has_seeds = any(row.get("seeds") for row in rows)
+    return [*words_of_target(rows), *(words_over_seeds if has_seeds else _words_of_losses)(rows)]
+
+
+def _words_of_losses(rows: Sequence[Row]) -> list[str]:
     sound = [row for row in rows if row.get("failure") is None]
     known = [row for row in sound if row.get("equal_time_eval_loss") is not None]
     if len(known) < 2:

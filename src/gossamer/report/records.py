@@ -11,7 +11,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.report.comparison import Comparison, is_comparison
+from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
@@ -290,11 +290,12 @@ def _records_in(folder: Path) -> list[Record]:
     if not is_comparison(folder):
         return [_run_record(RunFolder(folder))]
     comparison = Comparison.reopen(folder)
-    runs = [(e.label, comparison.folder_of(e)) for e in comparison.entries]
-    begun = [_run_record(run, label) for label, run in runs if run.has_begun]
+    begun = [entry for entry in comparison.entries if comparison.folder_of(entry).has_begun]
     if not begun:
         raise ConfigError(f"the comparison in {str(folder)!r} has no run yet")
-    return begun
+    records = [_run_record(comparison.folder_of(entry), entry.label) for entry in begun]
+    rows = with_targets(begun, [r.row for r in records], [r.of("measure") for r in records])
+    return [replace(record, row=row) for record, row in zip(records, rows, strict=True)]
 
 
 def _run_record(run: RunFolder, label: str | None = None) -> Record:
