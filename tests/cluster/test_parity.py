@@ -45,6 +45,7 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("sgp", {"inner_steps": 6}),
     ("streaming_diloco", {"inner_steps": 6, "fragments": 3, "fragmentation": "balanced"}),
     ("eager_diloco", {"inner_steps": 6}),
+    ("sparseloco-overlapped", {"inner_steps": 6}),
     ("slowmo", {"inner_steps": 6}),
     ("slowmo", {"inner_steps": 6, "base": "gossip"}),
     # What does not wait for meetings depends on when they arrive, and so on the machine.

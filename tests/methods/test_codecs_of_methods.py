@@ -46,7 +46,7 @@ def plain(name: str) -> SimulationResult:
     return run(name)
 
 
-@pytest.mark.parametrize("name", [name for name in METHODS if name not in ALONE])
+@pytest.mark.parametrize("name", [name for name in METHODS if name not in (*ALONE, "sparseloco")])
 def test_a_method_runs_with_a_codec_and_sends_about_its_bits(name: str) -> None:
     """4 bits for 32, and 16 for each block of 8; letters have a note beside."""
     coded = run(name, codec="int4:8")

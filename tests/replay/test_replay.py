@@ -45,6 +45,7 @@ HYPERPARAMETERS: dict[str, dict[str, Any]] = {
     "local_mixvr": {},
     "streaming_diloco": {},
     "eager_diloco": {},
+    "sparseloco": {"overlap": True},
     "sgp": {},
     "ad_psgd": {},
     "a2cid2": {},

@@ -158,6 +158,7 @@ JOINABLE = [
     ("GlobalM1LocalM2", {"mix2_subset": ["0.*"]}),
     ("gasloc", {}), ("gasloc", {"codec": "bf16"}), ("gasloc_accelerated", {}),
     ("streaming_diloco", {"fragments": 2}), ("slowmo", {}), ("noloco", {}), ("eager_diloco", {}),
+    ("sparseloco", {}), ("sparseloco-overlapped", {}),
 ]  # fmt: skip
 
 

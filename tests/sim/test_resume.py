@@ -24,6 +24,7 @@ from gossamer.methods import (
     GASLoC,
     LocalSGD,
     Method,
+    SparseLoCo,
     StreamingDiLoCo,
 )
 from gossamer.sim import checkpoint
@@ -59,6 +60,7 @@ METHODS: list[Method] = [
     StreamingDiLoCo(inner_steps=4, fragments=2, fragmentation="balanced"),
     EagerDiLoCo(inner_steps=3),
     FactoredGossip(inner_steps=3, mix1="global", mix2="global", codec="int4", error_feedback=True),
+    SparseLoCo(inner_steps=3, overlap=True),
 ]
 # Jitter and unequal links spread the workers' boundaries, so that transfers of both sides of a
 # boundary share the links.

@@ -22,6 +22,7 @@ from gossamer.methods import (
     FactoredGossip,
     LocalSGD,
     Method,
+    SparseLoCo,
     StreamingDiLoCo,
 )
 from gossamer.sim.compute import Timing
@@ -68,6 +69,7 @@ METHODS = [
     FactoredGossip(inner_steps=4, mix1="pair", mix2="pair"),
     StreamingDiLoCo(inner_steps=4),
     EagerDiLoCo(inner_steps=4),
+    SparseLoCo(inner_steps=4),
 ]
 
 

@@ -141,6 +141,7 @@ HYPERPARAMETERS: dict[str, dict[str, Any]] = {
     "a2cid2": {},
     "sgp": {"codec": "int8"},
     "eager_diloco": {},
+    "sparseloco": {"overlap": True, "norm_ratio_max": 1.05},
     "async_diloco": {},
     "decoupled_diloco": {"due_steps": 1, "codec_down": "int8"},
 }

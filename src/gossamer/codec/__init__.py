@@ -12,8 +12,8 @@
 Blocks of another size are written "int4:256".
 
 `base` has the interface, `floats`, `blocks` and `sparse` the codecs, `registry` and `payloads` find
-them by name, `sharded` applies them to a site's vectors, and `logarithm` encodes a joiner's
-moments. May import `training`, `sharding` and `errors`.
+them by name, `sharded` applies them to a site's vectors, `logarithm` encodes a joiner's moments,
+and `chunks` SparseLoCo's messages. May import `training`, `sharding` and `errors`.
 """
 
 from gossamer.codec.base import Codec

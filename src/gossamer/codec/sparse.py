@@ -73,7 +73,7 @@ class TopKCodec:
         count = self.num_kept(numel)
         if numel >= 8 * _SAMPLE and self.share <= 0.25:
             sample = values[:: numel // _SAMPLE | 1].abs()  # odd, so as to meet all columns
-            floor = _kth_largest(sample, 2 * self.num_kept(sample.numel()) + 8)
+            floor = kth_largest(sample, 2 * self.num_kept(sample.numel()) + 8)
             candidates = _indices_above(values, floor)
             if candidates.numel() >= count:
                 return candidates[_largest(values[candidates].abs_(), count)]
@@ -139,15 +139,16 @@ def _indices_above(values: Tensor, floor: Tensor) -> Tensor:
 
 def _largest(magnitudes: Tensor, count: int) -> Tensor:
     """Return the ascending indices of the `count` largest magnitudes; of equal ones the first."""
-    threshold = _kth_largest(magnitudes, count)
+    threshold = kth_largest(magnitudes, count)
     is_kept = magnitudes > threshold
     ties = torch.nonzero(magnitudes == threshold).reshape(-1)
     is_kept[ties[: count - int(is_kept.sum())]] = True
     return torch.nonzero(is_kept).reshape(-1)
 
 
-def _kth_largest(magnitudes: Tensor, k: int) -> Tensor:
-    position = magnitudes.numel() - k
+def kth_largest(magnitudes: Tensor, k: int) -> Tensor:
+    """Return the k-th largest value of a vector, or of each row of a matrix."""
+    position = magnitudes.shape[-1] - k
     if _is_for_numpy(magnitudes):
-        return torch.from_numpy(np.partition(magnitudes.numpy(), position))[position]
+        return torch.from_numpy(np.partition(magnitudes.numpy(), position))[..., position]
     return magnitudes.kthvalue(position + 1).values

@@ -2,7 +2,7 @@
 
 - `context`: the interface `Context`; with `tags`, `traffic`, `tasks` and `ledger`.
 - `collectives`: averages over a group; with `segments`, `agreement`, `delivery`, `common`,
-  `buffers`, `predictions` and `final_average`.
+  `buffers`, `predictions`, `sparse_average` and `final_average`.
 - `pairs`, `neighbours`, `meetings`, `push`: gossip, which conserves the sum over all workers
   whatever fails; `news` spreads the workers' speeds.
 - `outer_step`: the outer gradient before an average, and the step after it.

@@ -13,6 +13,8 @@ Both split the values into one chunk per worker, which its owner gathers, averag
 Long vectors go in segments, one behind the other: while a segment is averaged and handed back, the
 next ones are on their way, so that the links never rest and little memory is needed.
 
+`all_gather_until_agreed` hands every worker's payload to all, with the vote of the all-reduce.
+
 With a codec (`comm.coding`) a worker encodes what it sends to an owner, and the owner the mean; all
 take what that decodes to, the owner as well, so that all hold the same bits.
 
@@ -25,10 +27,12 @@ progress (`Context.waiting_for`), so its result does not depend on the deadline.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import compress
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -62,6 +66,8 @@ from gossamer.errors import (
     TimedOut,
 )
 from gossamer.training.layout import copy_of
+
+R = TypeVar("R")
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
 LAST_LOOK = 0.01  # deadlines: the least time that is given to a message
@@ -121,6 +127,25 @@ async def all_reduce_until_complete(
         coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
     elif own_coding(coding).since is not None:
         return await _all_reduce_differences(ctx, round_, kind, values, step=step, coding=coding)
+    average = partial(all_reduce_mean, ctx, values=values, coding=coding, again=again, flag=flag)
+    agreed, _ = await _repeated(ctx, round_, kind, average, step=step, what="all-reduce")
+    return agreed
+
+
+async def _repeated(
+    ctx: Context,
+    round_: Round,
+    kind: str,
+    once: Callable[..., Awaitable[R]],
+    *,
+    step: int,
+    what: str,
+) -> tuple[Round, R]:
+    """Repeat a collective until it holds; return the round with its members, and its result.
+
+    Args:
+        once: one attempt; takes its tag, the workers and `disputes`, or raises `CollectiveFailed`.
+    """
     attempt = 0
     disputes = Disputes()
     for _ in range(ATTEMPTS_MAX):
@@ -128,16 +153,7 @@ async def all_reduce_until_complete(
             raise OutOfSync(f"worker {ctx.worker} is no longer a member in round {round_.index}")
         try:
             tag = round_.tag(kind, step=step, attempt=attempt)
-            await all_reduce_mean(
-                ctx,
-                tag,
-                round_.members.workers,
-                values,
-                coding,
-                again=again,
-                flag=flag,
-                disputes=disputes,
-            )
+            return round_, await once(tag, round_.members.workers, disputes=disputes)
         except CollectiveFailed as error:
             ctx.note_retry(kind, error)
             await disputes.count(ctx, round_, error)
@@ -147,9 +163,7 @@ async def all_reduce_until_complete(
             attempt = attempt + 1 if round_.members.epoch == epoch else 0
             if attempt and disputes.gone is not None:  # it knows of a change before this worker
                 await wait_for_change(ctx, round_, disputes.gone, ctx.deadline / 8)
-        else:
-            return round_
-    raise CollectiveFailed(f"{kind} all-reduce of round {round_.index}: {ATTEMPTS_MAX} attempts")
+    raise CollectiveFailed(f"{kind} {what} of round {round_.index}: {ATTEMPTS_MAX} attempts")
 
 
 async def _all_reduce_differences(
@@ -200,21 +214,10 @@ async def all_reduce_mean(
     attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
     with ctx.averaging(tag, members, needs_all=is_repeated):
         await attempt.exchange()
-        intact = attempt.is_intact
-        checksums = attempt.checksums
-        invalid = [worker in missed.invalid or worker in disputes.malformed for worker in members]
-        ballot = ballot_of(list(checksums.values()) if intact else None, invalid, tag.attempt, flag)
-        ahead = members if intact else disputes.may_be_ahead  # any of them may get all votes now
-        votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
-    disputes.gone = missed.gone
-    disputes.malformed = {w for w in missed.invalid if votes[w] is None}
-    if intact:
-        malformed = missed.invalid  # all that came before the votes was valid
-        against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
-        disputes.may_be_ahead |= {*members} - against - malformed
-        # The sender of a malformed vote continues, so all must; but not without its flag.
-        if flag is None and not against and 2 * len(malformed) <= len(members):
-            votes.update(dict.fromkeys(malformed, ballot))
+        checksums = list(attempt.checksums.values()) if attempt.is_intact else None
+        votes = await _collect_votes(
+            ctx, tag, members, checksums, missed=missed, disputes=disputes, flag=flag
+        )
     try:
         what = f"{tag.kind} all-reduce of round {tag.round_index}, attempt {tag.attempt}"
         check_votes(what, votes, flag)
@@ -227,6 +230,70 @@ async def all_reduce_mean(
     pipeline.note_equals()
     for flight, mean in zip(pipeline.flights, attempt.means, strict=False):
         await ctx.compute(flight.feed_back, ctx.worker, mean)
+
+
+async def all_gather_until_agreed(
+    ctx: Context, round_: Round, kind: str, payload: Tensor, read: Read, *, step: int = 0
+) -> tuple[Round, dict[int, Tensor]]:
+    """Send `payload` to all members, and agree with them on whose payloads count.
+
+    Those count that all have received. Unless that is more than half, or if a payload is invalid or
+    a vote is missing, all is repeated; see `all_reduce_until_complete`, also for what it raises.
+
+    Args:
+        payload: never written to.
+        read: returns a peer's payload, or raises `PayloadCorrupt`.
+
+    Returns:
+        The round with the members of the attempt that succeeded, and the payloads that count, by
+        worker in order: the same bits on all. This worker's own may be missing.
+    """
+    gather = partial(_all_gather, ctx, payload=payload, read=read)
+    return await _repeated(ctx, round_, kind, gather, step=step, what="all-gather")
+
+
+async def _all_gather(
+    ctx: Context,
+    tag: Tag,
+    members: tuple[int, ...],
+    *,
+    payload: Tensor,
+    read: Read,
+    disputes: Disputes,
+) -> dict[int, Tensor]:
+    """Make one attempt: payloads, then each worker's list of those that it has, then the vote."""
+    position = members.index(ctx.worker)
+    peers = members[position + 1 :] + members[:position]  # so that not all begin with one receiver
+    if not peers:
+        return {ctx.worker: payload}
+    missed = _Missed()
+    with ctx.averaging(tag, members, needs_all=True):
+        transfers = {peer: ctx.send(peer, tag, payload) for peer in peers}
+        received = await _receive_all(ctx, tag, dict.fromkeys(peers[::-1], read), missed=missed)
+        received[ctx.worker] = payload
+        lists = await _exchange_lists(
+            ctx, tag._replace(phase=1), members, peers, received, missed=missed
+        )
+        have_all = map(all, zip(*lists.values(), strict=True))
+        counted = {worker: received[worker] for worker in compress(members, have_all)}
+        checksums = None
+        if len(lists) == len(members) and 2 * len(counted) > len(members) and not missed.invalid:
+            checksums = [
+                [await ctx.compute(checksum, counted[worker])] if worker in counted else []
+                for worker in members
+            ]
+        votes = await _collect_votes(ctx, tag, members, checksums, missed=missed, disputes=disputes)
+    try:
+        what = f"{tag.kind} all-gather of round {tag.round_index}, attempt {tag.attempt}"
+        check_votes(what, votes, None)
+    except CollectiveFailed:
+        await _cancel_transfers([transfers], missed)
+        raise
+    for peer in peers:
+        ctx.note_exchange(tag.kind, peer, held=peer in counted)
+    if ctx.worker not in counted:
+        ctx.record("left_out", 1.0)
+    return counted
 
 
 class _Attempt:
@@ -308,6 +375,38 @@ def _take(chunk: EncodedVector, result: Tensor | None) -> int:
     if result is not None:
         chunk.take(result)
     return checksum(chunk.values)
+
+
+async def _collect_votes(
+    ctx: Context,
+    tag: Tag,
+    members: tuple[int, ...],
+    checksums: Sequence[Sequence[int]] | None,
+    *,
+    missed: _Missed,
+    disputes: Disputes,
+    flag: Flag | None = None,
+) -> dict[int, Tensor | None]:
+    """Vote on an attempt's result, note its disputes, and return all votes for `check_votes`.
+
+    Args:
+        checksums: see `ballot_of`.
+    """
+    intact = checksums is not None
+    invalid = [worker in missed.invalid or worker in disputes.malformed for worker in members]
+    ballot = ballot_of(checksums, invalid, tag.attempt, flag)
+    ahead = members if intact else disputes.may_be_ahead  # any of them may get all votes now
+    votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
+    disputes.gone = missed.gone
+    disputes.malformed = {w for w in missed.invalid if votes[w] is None}
+    if intact:
+        malformed = missed.invalid  # all that came before the votes was valid
+        against = {w for w, v in votes.items() if v is not None and not agrees(v, ballot, flag)}
+        disputes.may_be_ahead |= {*members} - against - malformed
+        # The sender of a malformed vote continues, so all must; but not without its flag.
+        if flag is None and not against and 2 * len(malformed) <= len(members):
+            votes.update(dict.fromkeys(malformed, ballot))
+    return votes
 
 
 async def _vote(
@@ -521,17 +620,29 @@ async def _agree_on_survivors(
 
     A worker that has received none is left out itself: otherwise it would leave out all others.
     """
-    mine = torch.tensor(
-        [worker in contributions for worker in workers], dtype=torch.uint8, device="cpu"
-    )
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
+    reports = await _exchange_lists(ctx, tag, workers, peers, contributions)
+    lists = {worker: received for worker, received in reports.items() if sum(received) > 1}
+    agreed = map(all, zip(*lists.values(), strict=True))
+    return tuple(w for w, received in zip(workers, agreed, strict=False) if received and w in lists)
+
+
+async def _exchange_lists(
+    ctx: Context,
+    tag: Tag,
+    workers: tuple[int, ...],
+    peers: Sequence[int],
+    received: Container[int],
+    *,
+    missed: _Missed | None = None,
+) -> dict[int, list[int]]:
+    """Tell `peers` which of `workers` this one has heard from; return its list and theirs."""
+    mine = torch.tensor([worker in received for worker in workers], dtype=torch.uint8, device="cpu")
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)
     reads = dict.fromkeys(peers, AS_IS.of(mine).read)
-    reports = {ctx.worker: mine, **await _receive_all(ctx, tag, reads)}
-    lists = {w: received for w, report in reports.items() if sum(received := report.tolist()) > 1}
-    agreed = map(all, zip(*lists.values(), strict=True))
-    return tuple(w for w, received in zip(workers, agreed, strict=False) if received and w in lists)
+    reports = {ctx.worker: mine, **await _receive_all(ctx, tag, reads, missed=missed)}
+    return {worker: report.tolist() for worker, report in reports.items()}
 
 
 async def _share_results(

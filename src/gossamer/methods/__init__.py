@@ -37,6 +37,7 @@ from gossamer.methods.rivals.noloco import NoLoCo
 from gossamer.methods.rivals.sgp import SGP
 from gossamer.methods.rivals.slowcal_sgd import SlowcalSGD
 from gossamer.methods.rivals.slowmo import SlowMo
+from gossamer.methods.rivals.sparseloco import SparseLoCo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
 from gossamer.migrations.recipes import upgrade_method
@@ -71,6 +72,7 @@ METHODS: dict[str, type[Method]] = {
         SlowMo,
         StreamingDiLoCo,
         EagerDiLoCo,
+        SparseLoCo,
         AsyncDiLoCo,
         DecoupledDiLoCo,
     )
@@ -88,6 +90,7 @@ PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
         {"mix1": "global", "mix2": "pair", "mix2_subset": PAPER_SUBSET},
     ),
     "LocalM1M2": ("factored_gossip", {"mix1": "pair", "mix2": "pair"}),
+    "sparseloco-overlapped": ("sparseloco", {"overlap": True}),
 }
 
 
@@ -150,6 +153,7 @@ __all__ = [
     "NoLoCo",
     "SlowMo",
     "SlowcalSGD",
+    "SparseLoCo",
     "Storm",
     "StreamingDiLoCo",
     "build_method",

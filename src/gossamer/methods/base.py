@@ -256,6 +256,11 @@ class Method(Settings):
         """
         return 3.5 if self.makes_own_steps else 2
 
+    @property
+    def payload_vectors_max(self) -> int:
+        """Return the size, in vectors [P], above which a process refuses a peer's payload."""
+        return 2 if self.num_syncers else 1  # syncers send values with their momentum
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 
@@ -287,7 +292,7 @@ class Method(Settings):
 
     @property
     def workers_agree(self) -> bool:
-        """Return whether all workers hold the same model after each round, whatever fails.
+        """Return whether all workers hold the same model after the last round, whatever fails.
 
         If not, a run with `gm.join` ends with an average over all of them.
         """

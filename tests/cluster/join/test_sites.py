@@ -26,7 +26,7 @@ from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 
 Line = dict[str, Any]
 
-METHODS = ("diloco", "factored_gossip", "gasloc", "local_mixvr")
+METHODS = ("diloco", "factored_gossip", "gasloc", "local_mixvr", "sparseloco-overlapped")
 ROUNDS, STEPS = 3, {"inner_steps": 4}
 ONE = {"size": 1, "strategy": "one"}
 SHARDED = {"size": 2, "strategy": "fully_shard"}

@@ -388,11 +388,10 @@ class Process(Participant):
         workers = self.job.training.workers
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
         has_letters = self.job.method.num_syncers > 0
-        largest = 2 * size if has_letters else size  # syncers send values with their momentum
         method = self.job.method
         planned = workers + method.num_syncers
         return Limits(
-            payload_max=max(largest, SMALL_PAYLOAD_BYTES),
+            payload_max=max(method.payload_vectors_max * size, SMALL_PAYLOAD_BYTES),
             keepalive=self.job.settings.keepalive_s,
             untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
             connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
