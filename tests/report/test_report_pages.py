@@ -185,7 +185,7 @@ def test_seeds_are_one_curve_with_a_range(folder: Path, gossamer: Gossamer) -> N
     assert curve["high"] == [max(values) for values in zip(*losses, strict=True)]
     assert curve["loss"] == pytest.approx([sum(v) / 3 for v in zip(*losses, strict=True)])
     svg = picture_of(records, "svg").decode()
-    assert svg.count(" diloco<") == 1 and "Loss over time" in svg
+    assert svg.count(">diloco<") == 1 and "Loss over time" in svg
 
 
 def test_each_run_has_a_name_of_its_own(folder: Path, simulation: Any, gossamer: Gossamer) -> None:

@@ -14,9 +14,9 @@ from rich.console import Console
 
 from gossamer.experiments.runner import ProgressReader, Relay
 from gossamer.report import progress as progress_module
-from gossamer.report.plots import OVER_TIME, Columns, picture
+from gossamer.report.plots import COLOURS, OVER_TIME, Curve, Look, picture
 from gossamer.report.progress import Display
-from gossamer.report.tables import comparison_table, table_cells
+from gossamer.report.tables import comparison_table, plain_table, table_cells
 
 Gossamer = Callable[..., Any]
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -50,8 +50,11 @@ def test_a_column_has_one_unit(seconds: list[float], heading: str, shown: list[s
     assert [cells[1] for cells in body] == shown
 
 
-def test_the_table_of_the_demo_fits_into_80_columns_with_all_its_numbers() -> None:
+@pytest.mark.parametrize("width", [50, 60, 80, 100, 160])
+def test_a_table_drops_columns_before_it_breaks_a_name_or_a_word(width: int) -> None:
     full = {
+        "time_to_target_s": 4500.0,
+        "speedup": 4.2,
         "eval_loss": 2.4123,
         "equal_time_s": 1695.6,
         "equal_time_eval_loss": 2.5678,
@@ -62,25 +65,34 @@ def test_the_table_of_the_demo_fits_into_80_columns_with_all_its_numbers() -> No
         "consensus_l2": 0.123,
         "js_distance": 0.0456,
     }
-    rows = [{"label": "GlobalM1LocalM2-subset", **full}, {"label": "diloco", **full}]
-    console = Console(file=io.StringIO(), width=80)
+    rows = [{"label": "GlobalM1LocalM2-subset", **full}, {"label": "diloco codec=int4", **full}]
+    console = Console(file=io.StringIO(), width=width)
     console.print(comparison_table(rows))
     output = console.file.getvalue()  # type: ignore[attr-defined]
-    assert max(len(line) for line in output.splitlines()) <= 80
-    for text in (
-        "2.4123",
-        "28.3 min",
-        "2.5678",
-        "11.16",
-        "56.1%",
-        "16",
-        "63",
-        "0.123",
-        "0.0456",
-        "perplexity",
-        "diloco",
-    ):
-        assert text in output
+    assert max(len(line) for line in output.splitlines()) <= width
+    table, _, dropped = output.partition("No room")
+    assert bool(dropped) == (width < 160)
+    for text in ("GlobalM1LocalM2-subset", "diloco codec=int4", "1.25", "4.2", "2.4123"):
+        assert text in table
+    headings, (cells, _) = table_cells(rows)
+    for heading, cell in zip(headings, cells, strict=True):
+        is_shown = {cell, *heading.split()} <= set(table.split())
+        assert is_shown != (" ".join(heading.split()) in " ".join(dropped.split())), heading
+    assert "56.1%" in table or "0.123" not in table  # the less important one goes first
+
+
+def test_a_table_wraps_sentences_between_words_and_folds_only_what_cannot_fit() -> None:
+    def printed(name: str) -> list[str]:
+        console = Console(file=io.StringIO(), width=60)
+        cells = [name, "1.5", "123,456,789", "987,654,321", "limited by the retransmissions of TCP"]
+        console.print(plain_table(None, ["name", "a", "b", "c", "limit"], [cells], texts=(0, 4)))
+        return console.file.getvalue().splitlines()  # type: ignore[attr-defined,no-any-return]
+
+    lines = printed("decoupled_diloco")
+    assert {"decoupled_diloco", "retransmissions", "TCP", "1.5"} <= set(" ".join(lines).split())
+    assert lines[-1] == "No room in 60 columns for: c."
+    lines = printed("z" * 100)
+    assert "".join(lines).count("z") == 100 and max(map(len, lines)) <= 60
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # matplotlib's own
@@ -107,10 +119,11 @@ def test_a_picture_for_a_page_names_its_curves_and_says_what_it_shows(
 def test_a_curve_far_beyond_the_others_is_named_and_not_drawn() -> None:
     """Beside data parallel's days nothing would be seen of minutes."""
 
-    def curve(*hours: float) -> Columns:
+    def curve(*hours: float) -> Curve:
         xs = np.array(hours)
         losses = 3 - xs / 100
-        return {"x": 3600 * xs, "loss": losses, "low": losses, "high": losses}
+        columns = {"x": 3600 * xs, "loss": losses, "low": losses, "high": losses}
+        return Curve(columns, Look(COLOURS[0]))
 
     curves = {"slow": curve(10, 60), "quick": curve(1, 2), "other": curve(2, 3)}
     svg = picture(curves, OVER_TIME, kind="svg").decode()

@@ -247,7 +247,7 @@ def test_all_metrics_of_a_task_are_kept_each_over_the_batches_that_have_it() -> 
     summary = run(task=Measured()).summary
     assert (summary["eval_f1"], summary["eval_hard_set"]) == (1.5, 0)
     headings, _ = table_cells([summary])
-    assert headings[headings.index("f1") :][:3] == ["f1", "hard\nset", "util-\nisation"]
+    assert headings[headings.index("f1") :][:3] == ["f1", "hard\nset", "utilisation"]
 
 
 def test_training_and_network_may_come_ready_made() -> None:

@@ -159,6 +159,5 @@ def picture_of(records: Sequence[Record], kind: Kind) -> bytes:
     axis = over_time(record.is_real for record in records)
     is_evaluated = any(record.points("eval_loss") for record in records)
     loss: Loss = "eval_loss" if is_evaluated else "train_loss"
-    mark = rows[0].get("equal_time_s")
     curves = loss_curves(records, loss, axis)
-    return picture(curves, axis, loss=loss, title=title, mark=mark, kind=kind)
+    return picture(curves, axis, loss=loss, title=title, kind=kind)

@@ -19,6 +19,7 @@ from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.report.page import Page
+    from gossamer.report.records import Record
 
 
 def watch(
@@ -40,8 +41,9 @@ def watch(
 ) -> None:
     """Show the figures of a run on a page that is updated while the run continues.
 
-    Only this machine can open the page. Ctrl-C closes the page, and does not stop the run. With an
-    address the figures begin now and have no evaluations: the coordinator keeps no history.
+    The page also shows the round of how many, and the time left. Only this machine can open it.
+    Ctrl-C closes the page, and does not stop the run. With an address the figures begin now and
+    have no evaluations: the coordinator keeps no history.
 
     Examples:
 
@@ -70,30 +72,41 @@ def watch(
 
 def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], Page]:
     """Return a function that makes the current page of runs in folders, or at an address."""
-    from gossamer.report.followed import FollowedRun
     from gossamer.report.page import Page
+    from gossamer.report.time_left import Pace
+
+    read = _reader(runs, certs, proxy)
+    pace = Pace()
+    one_at_a_time = threading.Lock()
+
+    def newest() -> Page:
+        with one_at_a_time:
+            records = read()
+            found = {record.label: pace.progress(record, time.monotonic()) for record in records}
+        progress = {label: known for label, known in found.items() if known is not None}
+        return Page("Gossamer: " + ", ".join(runs), records, live=True, progress=progress)
+
+    return newest
+
+
+def _reader(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], list[Record]]:
+    from gossamer.report.followed import FollowedRun
     from gossamer.report.records import read_records
 
     folders = [Path(run) for run in runs]
     if ":" not in runs[0] or folders[0].is_dir():
         if proxy is not None:
             raise ConfigError(f"--proxy is for the address of a coordinator; {runs[0]} is a folder")
-        return lambda: Page("Gossamer: " + ", ".join(runs), read_records(folders), live=True)
+        return lambda: read_records(folders)
     if len(runs) > 1:
         raise ConfigError(f"one address at a time, and nothing else; got {', '.join(runs)}")
     from gossamer.commands.status import ask
 
     (address,) = runs
     followed = FollowedRun(address)
-    one_at_a_time = threading.Lock()
 
-    def newest() -> Page:
-        with one_at_a_time:
-            answer = ask(address, certs, lambda client: client.status(), proxy).model_dump(
-                mode="json"
-            )
-            return Page(
-                f"Gossamer: {address}", [followed.on_status(answer, time.monotonic())], live=True
-            )
+    def read() -> list[Record]:
+        answer = ask(address, certs, lambda client: client.status(), proxy)
+        return [followed.on_status(answer.model_dump(mode="json"), time.monotonic())]
 
-    return newest
+    return read

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any
 
-from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.report.tables import plain_table
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_bytes, format_duration, format_workers
@@ -102,10 +102,9 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
         states: a launcher's state of each process that is not running normally.
     """
     workers = {row["worker"]: row for row in status["workers"]}
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
-    for heading in ("worker", "phase", "in", "rounds", "loss", "utilisation", "blocked", "sent"):
-        table.add_column(heading, justify="left" if heading in ("worker", "phase") else "right")
-    table.add_column("note", overflow="ellipsis", no_wrap=True)
+    headings = ("worker", "phase", "in", "rounds", "loss", "utilisation", "blocked", "sent", "note")
+    drop = [headings.index(heading) for heading in ("blocked", "sent", "utilisation", "in")]
+    table = plain_table(None, headings, (), texts=(0, 1, 8), drop=drop)
     members = status["members"]
     for index in sorted({*range(status["num_workers"]), *workers}):
         row = workers.get(index)
@@ -130,7 +129,6 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
         )
     if failures := [line for row in workers.values() if (line := _failures(row))]:
         table.caption = Text("\n".join(failures), "yellow")
-        table.caption_justify = "left"
     return table
 
 

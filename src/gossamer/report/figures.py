@@ -8,19 +8,25 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import numpy as np
 
 from gossamer.report.plots import (
-    COLOURS,
+    DASHES,
     INK,
+    TARGET,
     Axis,
     Columns,
+    Curve,
+    Look,
+    looks_of,
     loss_curves,
+    main_view,
     over_time,
-    side_by_side,
+    targets_of,
+    whole_view,
 )
 from gossamer.report.records import (
     ACTIVITIES,
@@ -32,6 +38,7 @@ from gossamer.report.records import (
     Record,
     by_seeds,
 )
+from gossamer.report.swept import Swept
 from gossamer.report.tables import BYTE_UNITS, TIME_UNITS, Unit, literal, unit_for
 
 if TYPE_CHECKING:
@@ -48,8 +55,19 @@ _ACTIVITY_COLOURS = {
     DEAD: "#d4566a",
     JOINING: "#a06bd6",
 }
+_KIND_COLOURS = ("#4c6a92", "#c9a227", "#8fb8de", "#8c5e58", "#a3b18a", "#c98bb9")  # no run's
+_MARKERS = ("circle", "square", "triangle", "diamond", "inverted_triangle", "hex")
+_END = 2 / 3  # of a curve's points are before its end
 _SPIKES = "jumps of "  # before the name of a run: its source of marks
 _SPANS_MAX = 20_000  # of a run's timeline: beyond that neighbours of a kind are drawn as one
+
+
+class Zoom(NamedTuple):
+    """A part of a figure that the reader can choose, and a sentence on what is outside it."""
+
+    x: tuple[float, float]
+    y: tuple[float, float]
+    note: str
 
 
 @dataclass(frozen=True)
@@ -62,12 +80,19 @@ class Plot:
         draw: makes the figure from these sources.
         about: what it shows, for people who cannot see it too. It names units and numbers that are
             drawn once, so that a live page is loaded again where they change.
+        legend: the page draws it, as text that wraps. A click on a name hides the parts of the
+            figure that have this name.
+        zooms: by title; the first is shown at first.
+        height: in pixels; None: the page's for a large figure, which depends on the screen.
     """
 
     name: str
     columns: Mapping[str, Columns]
     draw: Callable[[Mapping[str, ColumnDataSource]], Figure]
     about: str
+    legend: Mapping[str, Look] = field(default_factory=dict)
+    zooms: Mapping[str, Zoom] = field(default_factory=dict)
+    height: int | None = None
 
 
 def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
@@ -86,79 +111,153 @@ _COUNT_UNITS = (Unit(" (billions)", 1e9), Unit(" (millions)", 1e6), Unit("", 1.0
 
 
 def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
-    groups = by_seeds(records)
-    columns = {
-        f"{loss} {name}": curve
-        for loss in (_TRAINED, _EVALUATED)
-        for name, curve in loss_curves(records, loss, axis).items()
+    trained, evaluated = (loss_curves(records, loss, axis) for loss in (_TRAINED, _EVALUATED))
+    # An evaluation or two are no curve: the training loss then shows how the run went.
+    shown = [*evaluated.values(), *(c for name, c in trained.items() if len(evaluated[name]) < 3)]
+    views = {
+        "after the first drop": main_view(shown),
+        "the end": main_view(shown, _END),
+        "everything": whole_view([*evaluated.values(), *trained.values()]),
     }
-    far = max((c["x"][-1] for c in columns.values() if len(c["x"])), default=1.0)
-    unit = unit_for(axis.units, [far])
-    for found in columns.values():
-        found["x"] = found["x"] / unit.size
-    near = side_by_side(columns)
-    num_drawn = sum(len(found["x"]) > 0 for found in columns.values())
-    reach = max(found["x"][-1] for found in near.values()) if len(near) < num_drawn else None
+    first = next(iter(views.values()))
+    unit = unit_for(axis.units, [first.right])
+    ends = {name: curve or trained[name] for name, curve in evaluated.items()}
+    lowest = min((c.columns["low"].min() for c in (*shown, *trained.values()) if c), default=0.0)
+    is_logarithmic = main_view(ends.values()).is_logarithmic and lowest > 0
+    zooms = {
+        name: Zoom(
+            (view.left / unit.size, view.right / unit.size),
+            (0.95 * lowest if is_logarithmic and view.bottom <= 0 else view.bottom, view.top),
+            " ".join(f"{line}." for line in view.outside(ends, axis).values()),
+        )
+        for name, view in views.items()
+    }
+    columns: dict[str, Columns] = {}
+    for loss, curves in ((_TRAINED, trained), (_EVALUATED, evaluated)):
+        for name, curve in curves.items():
+            columns[f"{loss} {name}"] = {**curve.columns, "x": curve.columns["x"] / unit.size}
+            if curve.target is not None:
+                met = np.array(curve.arrival() or [], dtype=np.float64).reshape(-1, 2)
+                columns[f"arrival {name}"] = {"x": met[:, 0] / unit.size, "loss": met[:, 1]}
     label = axis.label.format(unit.name)
-    return Plot(
-        f"loss-{title}",
-        columns,
-        lambda sources: _draw_losses(groups, sources, label, reach),
-        f"Loss of each run against {label}: training in every round, evaluation where measured",
-    )
+
+    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
+        from bokeh.models import PlainText
+
+        zoom = next(iter(zooms.values()))
+        plot = _figure(
+            y_axis_label="loss (lower is better)",
+            y_axis_type="log" if is_logarithmic else "linear",
+            x_range=zoom.x,
+            y_range=zoom.y,
+        )
+        plot.xaxis.axis_label = PlainText(text=label)  # Bokeh looks for TeX in a string
+        _draw_losses(plot, evaluated, sources)
+        _draw_targets(plot, targets_of(evaluated), first.free_side(evaluated))
+        return plot
+
+    about = f"Loss of each run against {label}: training in every round, evaluation where measured"
+    about += "; logarithmic" * bool(is_logarithmic)
+    about += "".join(f"; {TARGET}: {target:.3g}" for target in targets_of(evaluated))
+    legend = {name: curve.look for name, curve in evaluated.items()}
+    return Plot(f"loss-{title}", columns, draw, about, legend, zooms)
 
 
 def _draw_losses(
-    groups: Mapping[str, Sequence[Record]],
-    sources: Mapping[str, ColumnDataSource],
-    label: str,
-    reach: float | None,
-) -> Figure:
-    """Draw the losses.
+    plot: Figure, curves: Mapping[str, Curve], sources: Mapping[str, ColumnDataSource]
+) -> None:
+    """Draw each run's losses, their range over seeds, and a ring where it meets its target."""
+    from bokeh.models import HoverTool
 
-    Args:
-        reach: where the axis ends at first, as curves beyond that would press the others together.
-    """
-    from bokeh.models import HoverTool, PlainText, Range1d
-
-    plot = _figure(y_axis_label="loss (lower is better)", frame_height=200)
-    plot.xaxis.axis_label = PlainText(text=label)  # Bokeh looks for TeX in a string
     measured: list[DataRenderer] = []
-    for (name, group), colour in zip(groups.items(), itertools.cycle(COLOURS)):
-        shown = f"{name} ({len(group)} seeds, mean and range)" if len(group) > 1 else name
+    for name, curve in curves.items():
         trained, evaluated = sources[f"{_TRAINED} {name}"], sources[f"{_EVALUATED} {name}"]
-        if len(group) > 1:
-            for source in (trained, evaluated):
-                plot.varea(
-                    "x",
-                    "low",
-                    "high",
-                    source=source,
-                    fill_color=colour,
-                    fill_alpha=0.15,
-                    legend_label=shown,
-                )
-        alpha = 0.45 if len(evaluated.data["x"]) else 1.0  # faint only next to the evaluations
-        plot.line(
-            "x", "loss", source=trained, line_color=colour, line_alpha=alpha, legend_label=shown
-        )
-        plot.line(
-            "x", "loss", source=evaluated, line_color=colour, line_width=2, legend_label=shown
-        )
-        dots = plot.scatter(
-            "x", "loss", source=evaluated, color=colour, size=6, legend_label=shown, name=name
-        )
-        measured.append(dots)
-    plot.add_tools(
-        HoverTool(
-            renderers=measured,
-            tooltips=[("", "$name"), ("round", "@round"), ("evaluation loss", "@loss{0.0000}")],
-        )
-    )
-    if reach is not None:
-        plot.x_range = Range1d(start=0, end=1.03 * reach)
-    _place_legend(plot)
-    return plot
+        own: dict[str, Any] = {"color": curve.look.colour, "name": name}
+        dashes = [2 * length for length in curve.look.dashes]
+        is_curve = len(curve) > 2
+        plot.varea("x", "low", "high", source=evaluated if is_curve else trained, alpha=0.15, **own)
+        alpha = 0.3 if is_curve else 0.8  # faint only next to the evaluations
+        plot.line("x", "loss", source=trained, line_alpha=alpha, line_dash=dashes, **own)
+        plot.line("x", "loss", source=evaluated, line_width=2, line_dash=dashes, **own)
+        size = 6 if len(curve) <= 30 else 3
+        measured.append(plot.scatter("x", "loss", source=evaluated, size=size, **own))
+        if (arrival := sources.get(f"arrival {name}")) is not None:
+            plot.scatter("x", "loss", source=arrival, size=13, fill_alpha=0, line_width=2, **own)
+    tooltips = [("", "$name"), ("round", "@round"), ("evaluation loss", "@loss{0.0000}")]
+    plot.add_tools(HoverTool(renderers=measured, tooltips=tooltips))
+
+
+def _draw_targets(plot: Figure, targets: Sequence[float], side: Literal["left", "right"]) -> None:
+    """Draw the final loss of one worker alone as a line with its name."""
+    from bokeh.models import Label, Node, Span
+
+    for target in targets:
+        plot.add_layout(Span(location=target, line_color=INK, line_dash="dotted", line_width=2))
+        label = Label(y=target, y_offset=-8, text=f"{TARGET}: {target:.3g}")
+        label.update(x=Node(target="frame", symbol=side), text_align=side)
+        label.update(x_offset=6 if side == "left" else -6)
+        label.update(text_baseline="top", text_color=INK, text_font_size="13px")
+        plot.add_layout(label)
+
+
+def sweep_plots(swept: Swept, looks: Mapping[str, Look], name: str) -> list[Plot]:
+    """Return the final loss and the time of runs against a setting in which they differ."""
+    rows = [row for series in swept.series.values() for _, row in series]
+    unit = unit_for(TIME_UNITS, [row["time_s"] for row in rows])
+    time = over_time(row.get("world") == "cluster" for row in rows).label.format(unit.name)
+    results = {"time_s": (time, unit.size)}
+    if any(row.get("eval_loss") is not None for row in rows):
+        results = {"eval_loss": ("final evaluation loss", 1.0), **results}
+    return [
+        _sweep_plot(swept, looks, f"{name}-{key}", key, label=label, size=size)
+        for key, (label, size) in results.items()
+    ]
+
+
+def _sweep_plot(
+    swept: Swept, looks: Mapping[str, Look], name: str, key: str, *, label: str, size: float
+) -> Plot:
+    columns: dict[str, Columns] = {}
+    for title, series in swept.series.items():
+        known = [(place, row) for place, row in series if row.get(key) is not None]
+        values = np.array([row[key] / size for _, row in known], dtype=np.float64)
+        halves = np.array([row.get(f"{key}_half") or 0.0 for _, row in known], dtype=np.float64)
+        columns[title] = {
+            "place": [place for place, _ in known],
+            "value": values,
+            "low": values - halves,
+            "high": values + halves,
+            "run": [row["label"] for _, row in known],
+            "colour": [looks[row["label"]].colour for _, row in known],
+        }
+    # A line joins several runs, so it has no run's colour: its dots have.
+    legend = dict(zip(columns, (Look(INK, d) for d in itertools.cycle(DASHES)), strict=False))
+
+    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
+        from bokeh.models import HoverTool, PlainText
+
+        plot = _figure(y_axis_label=label, x_range=(-0.4, len(swept.values) - 0.6))
+        plot.xaxis.axis_label = PlainText(text=swept.key)
+        plot.xaxis.ticker = plot.xgrid.ticker = list(range(len(swept.values)))
+        plot.xaxis.major_label_overrides = {
+            place: PlainText(text=value) for place, value in enumerate(swept.values)
+        }
+        if key == "time_s":  # or a thousandth of a difference would fill the plot
+            plot.y_range.update(start=0, range_padding=0.1)
+        dots: list[DataRenderer] = []
+        for (title, source), marker in zip(sources.items(), itertools.cycle(_MARKERS)):
+            own: dict[str, Any] = {"source": source, "name": title}
+            dashes = [2 * length for length in legend[title].dashes]
+            plot.line("place", "value", color=INK, line_width=1.5, line_dash=dashes, **own)
+            plot.segment("place", "low", "place", "high", color="colour", line_width=2, **own)
+            dots.append(
+                plot.scatter("place", "value", color="colour", marker=marker, size=11, **own)
+            )
+        plot.add_tools(HoverTool(renderers=dots, tooltips=[("", "@run"), (label, "@value")]))
+        return plot
+
+    about = f"{label} against {swept.key}: {', '.join(swept.values)}"
+    return Plot(name, columns, draw, about, legend, height=380)
 
 
 def timeline_plot(record: Record, name: str) -> Plot:
@@ -190,11 +289,7 @@ def timeline_plot(record: Record, name: str) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, Range1d
 
-        plot = _figure(
-            x_axis_label=label,
-            y_axis_label="worker",
-            frame_height=40 + 26 * len(workers),
-        )
+        plot = _figure(x_axis_label=label, y_axis_label="worker")
         for activity, source in sources.items():
             plot.hbar(
                 y="worker",
@@ -204,7 +299,6 @@ def timeline_plot(record: Record, name: str) -> Plot:
                 source=source,
                 color=_ACTIVITY_COLOURS[activity],
                 line_width=0,
-                legend_label=activity,
                 name=activity,
             )
         plot.add_tools(
@@ -214,14 +308,14 @@ def timeline_plot(record: Record, name: str) -> Plot:
         )
         plot.yaxis.ticker = workers
         plot.y_range = Range1d(start=max(workers, default=0) + 0.6, end=-0.6)  # the first is on top
-        _place_legend(plot)
         return plot
 
     about = f"Timeline of {len(workers)} workers against {label}: {', '.join(ACTIVITIES)}"
-    return Plot(name, columns, draw, about)
+    legend = {activity: Look(_ACTIVITY_COLOURS[activity]) for activity in columns}
+    return Plot(name, columns, draw, about, legend, height=min(130 + 32 * len(workers), 900))
 
 
-def exchange_plot(record: Record, name: str) -> Plot:
+def exchange_plot(record: Record, name: str, look: Look) -> Plot:
     """Return in how many rounds each worker has sent something to each other."""
     counts = record.exchanges()
     most = max(counts.values(), default=1)
@@ -238,16 +332,14 @@ def exchange_plot(record: Record, name: str) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, Range1d
 
-        plot = _figure(
-            x_axis_label="to worker", y_axis_label="from worker", frame_height=280, max_width=460
-        )
+        plot = _figure(x_axis_label="to worker", y_axis_label="from worker", max_width=460)
         plot.rect(
             "receiver",
             "sender",
             0.92,
             0.92,
             source=sources["exchanges"],
-            color=COLOURS[1],
+            color=look.colour,
             fill_alpha="share",
             line_alpha=0.4,
         )
@@ -257,7 +349,7 @@ def exchange_plot(record: Record, name: str) -> Plot:
         return plot
 
     about = f"Rounds in which each of {len(ticks)} workers has sent something to another"
-    return Plot(name, columns, draw, about)
+    return Plot(name, columns, draw, about, height=400)
 
 
 def disagreement_plots(records: Sequence[Record]) -> dict[str, Plot]:
@@ -274,7 +366,11 @@ def disagreement_plots(records: Sequence[Record]) -> dict[str, Plot]:
 
 
 def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
+    groups = by_seeds(records)
+    names = {record.label: name for name, group in groups.items() for record in group}
+    looks = looks_of(groups)
     columns: dict[str, Columns] = {}
+    legend: dict[str, Look] = {}
     for record in records:
         points = record.points(key)
         spikes = {point.round for point in record.spikes()}
@@ -282,6 +378,7 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
         for name, found in ((record.label, points), (f"{_SPIKES}{record.label}", near)):
             if not found:
                 continue
+            legend[names[record.label]] = looks[names[record.label]]
             columns[name] = {
                 "round": np.array([p.round for p in found], dtype=np.int32),
                 "value": np.array([p.value for p in found], dtype=np.float64),
@@ -290,39 +387,29 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool
 
-        plot = _figure(x_axis_label="round", y_axis_label=label, height=300)
-        colours = dict(zip([r.label for r in records], itertools.cycle(COLOURS)))
-        for name, source in sources.items():
-            if name.startswith(_SPIKES):
+        plot = _figure(x_axis_label="round", y_axis_label=label)
+        dots: list[DataRenderer] = []
+        for run, name in names.items():
+            own: dict[str, Any] = {"color": looks[name].colour, "name": name}
+            dashes = [2 * length for length in looks[name].dashes]
+            if (source := sources.get(run)) is not None:
+                plot.line("round", "value", source=source, line_width=1.5, line_dash=dashes, **own)
+                dots.append(plot.scatter("round", "value", source=source, size=4, **own))
+            if (jumps := sources.get(_SPIKES + run)) is not None:
                 plot.scatter(
-                    "round",
-                    "value",
-                    source=source,
-                    marker="x",
-                    size=14,
-                    line_width=3,
-                    color="#d4566a",
-                    legend_label="the training loss jumped",
-                    name=name.removeprefix(_SPIKES),
+                    "round", "value", source=jumps, marker="x", size=14, line_width=3, **own
                 )
-                continue
-            colour = colours[name]
-            plot.line("round", "value", source=source, color=colour, legend_label=name)
-            plot.scatter(
-                "round", "value", source=source, color=colour, size=5, legend_label=name, name=name
-            )
-        plot.add_tools(
-            HoverTool(tooltips=[("", "$name"), ("round", "@round"), ("", "@value{0.0000}")])
-        )
-        _place_legend(plot)
+        tooltips = [("", "$name"), ("round", "@round"), ("", "@value{0.0000}")]
+        plot.add_tools(HoverTool(renderers=dots, tooltips=tooltips))
         return plot
 
-    return Plot(f"disagreement-{key}", columns, draw, f"{label} against rounds")
+    return Plot(f"disagreement-{key}", columns, draw, f"{label} against rounds", legend, height=400)
 
 
 def bytes_plot(records: Sequence[Record]) -> Plot | None:
     """Return what each run has sent, by the kind of message; None where nothing is known."""
-    sent = {r.label: r.row.get("bytes_by_kind") or {} for r in records}
+    groups = by_seeds(records)  # the first of several seeds stands for all
+    sent = {name: group[0].row.get("bytes_by_kind") or {} for name, group in groups.items()}
     kinds = sorted({kind for found in sent.values() for kind in found})
     if not kinds:
         return None
@@ -333,34 +420,29 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
             **{k: [found.get(k, 0) / unit.size for found in sent.values()] for k in kinds},
         }
     }
+    legend = dict(zip(kinds, map(Look, itertools.cycle(_KIND_COLOURS)), strict=False))
 
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool
 
-        plot = _figure(
-            x_axis_label=f"sent by all workers ({unit.name})",
-            y_range=list(sent)[::-1],
-            frame_height=40 + 30 * len(sent),
-        )
-        colours = [colour for colour, _ in zip(itertools.cycle(COLOURS), kinds)]
-        plot.hbar_stack(
-            kinds, y="run", height=0.7, source=sources["bytes"], color=colours, legend_label=kinds
-        )
+        plot = _figure(x_axis_label=f"sent by all workers ({unit.name})", y_range=list(sent)[::-1])
+        colours = [look.colour for look in legend.values()]
+        plot.hbar_stack(kinds, y="run", height=0.7, source=sources["bytes"], color=colours)
         plot.add_tools(
             HoverTool(tooltips=[("", "@run"), ("kind", "$name"), (unit.name, "@$name{0,0.000}")])
         )
-        _place_legend(plot)
         return plot
 
-    return Plot("bytes", columns, draw, f"Sent by all workers ({unit.name}), by kind of message")
+    about = f"Sent by all workers ({unit.name}), by kind of message"
+    return Plot("bytes", columns, draw, about, legend, height=110 + 34 * len(sent))
 
 
 def _figure(**options: Any) -> Figure:
-    """Return an empty figure as wide as its container, readable on white and on black."""
+    """Return an empty figure as large as its container, readable on white and on black."""
     from bokeh.plotting import figure
 
     plot = figure(
-        sizing_mode="stretch_width",
+        sizing_mode="stretch_both",
         tools="pan,box_zoom,wheel_zoom,reset,save",
         active_drag=None,  # a finger that goes over the page scrolls it
         toolbar_location="above",
@@ -374,18 +456,7 @@ def _figure(**options: Any) -> Figure:
         axis.axis_label_text_color = axis.major_label_text_color = INK
         axis.axis_line_color = axis.major_tick_line_color = axis.minor_tick_line_color = INK
         axis.axis_label_text_font_style = "normal"
+        axis.axis_label_text_font_size, axis.major_label_text_font_size = "14px", "12px"
     plot.grid.grid_line_color = INK
     plot.grid.grid_line_alpha = 0.25
     return plot
-
-
-def _place_legend(plot: Figure) -> None:
-    """Put the legend below the curves; a click on a name hides what it names."""
-    (legend,) = plot.legend
-    legend.click_policy = "hide"
-    legend.location = "top_left"
-    legend.label_text_color = INK
-    legend.background_fill_color = legend.border_line_color = None
-    legend.label_text_font_size = "12px"
-    legend.spacing = 0
-    plot.add_layout(legend, "below")

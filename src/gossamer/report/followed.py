@@ -60,6 +60,7 @@ class FollowedRun:
             "method": self._address,
             "world": "cluster",
             "workers": answer["num_workers"],
+            "rounds": answer["num_rounds"],
             "rounds_done": done,
             "last_train_loss": sum(losses) / len(losses) if losses else None,
             "utilization": sum(w["utilization"] for w in alive) / len(alive) if alive else None,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from importlib import resources
 from typing import Any
@@ -19,11 +20,22 @@ from gossamer.report.figures import (
     disagreement_plots,
     exchange_plot,
     loss_plots,
+    sweep_plots,
     timeline_plot,
 )
 from gossamer.report.pair_rates import rate_table
-from gossamer.report.records import Record, differing_settings, pairs_by_run, table_rows
+from gossamer.report.plots import Look, looks_of
+from gossamer.report.records import (
+    DEAD,
+    Record,
+    by_seeds,
+    differing_settings,
+    pairs_by_run,
+    table_rows,
+)
+from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
+from gossamer.report.time_left import Progress
 from gossamer.utils.files import to_json
 from gossamer.utils.shell import needs_extra, printable
 from gossamer.utils.units import format_duration
@@ -40,11 +52,24 @@ class Page:
 
     Args:
         live: the page asks its server for updates (see `Page.news`).
+        progress: of the runs that are running, by label.
     """
 
     title: str
     records: Sequence[Record]
     live: bool = False
+    progress: Mapping[str, Progress] = field(default_factory=dict)
+
+    @cached_property
+    def _looks(self) -> dict[str, Look]:
+        return looks_of(by_seeds(self.records))
+
+    @cached_property
+    def _sweeps(self) -> dict[str, list[Plot]]:
+        return {
+            swept.key: sweep_plots(swept, self._looks, f"sweep-{index}")
+            for index, swept in enumerate(swept_settings(self.records))
+        }
 
     @cached_property
     def _losses(self) -> dict[str, Plot]:
@@ -53,10 +78,14 @@ class Page:
     @cached_property
     def _runs(self) -> dict[str, dict[str, Plot]]:
         """Return {label: {title: plot}} of the runs that have recorded their workers' activity."""
+        groups = by_seeds(self.records).items()
+        looks = {record.label: self._looks[name] for name, group in groups for record in group}
         return {
             record.label: {
                 "Timeline": timeline_plot(record, f"timeline-{index}"),
-                "Who sent to whom": exchange_plot(record, f"exchanges-{index}"),
+                "Who sent to whom": exchange_plot(
+                    record, f"exchanges-{index}", looks[record.label]
+                ),
             }
             for index, record in enumerate(self.records)
             if record.of("activity")
@@ -75,7 +104,8 @@ class Page:
         """Return all figures."""
         workers = [plot for plots in self._runs.values() for plot in plots.values()]
         sent = [self._sent] if self._sent is not None else []
-        return [*self._losses.values(), *workers, *self._disagreements.values(), *sent]
+        sweeps = [plot for plots in self._sweeps.values() for plot in plots]
+        return [*self._losses.values(), *sweeps, *workers, *self._disagreements.values(), *sent]
 
     def html(self) -> str:
         """Return the page. Raises `ConfigError` where Bokeh is not installed."""
@@ -85,7 +115,8 @@ class Page:
 
         items = {plot.name: _item(plot) for plot in self.plots}
         about = {"shape": self._shape, "live": self.live, "pause_ms": _PAUSE_MS, **items}
-        about["source"] = _SOURCE
+        about |= {"source": _SOURCE, "zooms": self._zooms}
+        timed = [record for record in self.records if record.label in self._runs]
         script = "\n".join(Resources(mode="inline", components=["bokeh"]).js_raw)
         return _rendered(
             "report.html",
@@ -93,7 +124,9 @@ class Page:
             live=self.live,
             results=Markup(self._results()),
             losses=self._losses,
+            sweeps=self._sweeps,
             runs=self._runs,
+            first_run=max(timed, key=_interest).label if timed else None,
             disagreements=self._disagreements,
             sent=self._sent,
             labels=[record.label for record in self.records],
@@ -119,8 +152,13 @@ class Page:
                 "shape": self._shape,
                 "results": self._results(),
                 "columns": columns,
+                "zooms": self._zooms,
             }
         )
+
+    @property
+    def _zooms(self) -> dict[str, list[dict[str, Any]]]:
+        return {p.name: [z._asdict() for z in p.zooms.values()] for p in self.plots if p.zooms}
 
     @property
     def _shape(self) -> str:
@@ -149,7 +187,8 @@ class Page:
         return _rendered(
             "results.html",
             states={r.label: r.state for r in self.records if r.state != "finished"},
-            headings=[heading.replace("-\n", "").replace("\n", " ") for heading in headings],
+            progress=self.progress,
+            headings=[heading.replace("\n", " ") for heading in headings],
             body=body,
             remarks=remarks(rows),
             rates=rates,
@@ -158,6 +197,20 @@ class Page:
 
     def _named(self, record: Record) -> str:
         return f"{record.label}: " if len(self.records) > 1 else ""
+
+
+def _interest(record: Record) -> tuple[bool, bool, float]:
+    """Return a key by which the run is greatest whose timeline shows most.
+
+    That is one which has lost a worker, and else the one whose time is most evenly divided among
+    activities. A run that only trains, or only waits, is one colour.
+    """
+    lengths: dict[str, float] = defaultdict(float)
+    for span in record.spans():
+        lengths[span.activity] += span.end_s - span.start_s
+    total = sum(lengths.values()) or 1.0
+    evenness = 1 - sum((length / total) ** 2 for length in lengths.values())
+    return DEAD in lengths, record.row["workers"] > 1, evenness
 
 
 def _line(event: Mapping[str, Any]) -> str:

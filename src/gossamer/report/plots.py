@@ -1,16 +1,19 @@
-"""Losses of runs as curves, and a picture of them.
+"""Losses of runs as curves: their colours, the part that is shown, and a picture of them.
 
-The picture needs matplotlib, the extra `plot`.
+The page, the files and the terminal all draw from these. The picture needs matplotlib, the extra
+`plot`.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import textwrap
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, Literal
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -19,11 +22,15 @@ from gossamer.report.tables import TIME_UNITS, Unit, unit_for
 from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
+    from matplotlib.artist import Artist
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 # Readable on white and on black: a README is shown on either.
 COLOURS = ("#d9731a", "#3a86d0", "#2a9d6f", "#a06bd6", "#d4566a", "#9a8420", "#2b9aa8")
 INK = "#80858c"
+DASHES = ((), (6, 3), (2, 2), (6, 2, 2, 2))  # on and off, in widths of the line
+TARGET = "final loss of one worker alone"
 STYLE: dict[Any, Any] = {
     "svg.hashsalt": "gossamer",  # the same picture is the same file
     "svg.fonttype": "none",  # text stays text: a tenth of the size
@@ -41,7 +48,10 @@ _FOR_PAPERS: dict[Any, Any] = {
     "pdf.fonttype": 42,  # publishers refuse matplotlib's own, Type 3
     **{key: "black" for key, value in STYLE.items() if value == INK and key != "grid.color"},
 }
-_NAME_HEIGHT, _CURVES_HEIGHT = 0.24, 3.5  # inches: a curve's name, and the curves above the names
+_WIDTH, _HEIGHT, _LINE_HEIGHT = 7.2, 4.2, 0.2  # inches: the picture, its plot, a line of text
+_LEGEND_CHARACTERS = 96  # that fit into the width
+_FIRST_DROP = 1 / 8  # of a curve's points: they would take most of the height
+_LOGARITHMIC = 6.0  # highest over lowest loss, from which the axis is logarithmic
 
 Kind = Literal["png", "svg", "pdf"]
 Loss = Literal["eval_loss", "train_loss"]
@@ -75,10 +85,78 @@ def over_time(are_real: Iterable[bool]) -> Axis:
     return _OVER_REAL_TIME if True in kinds else OVER_TIME
 
 
-def loss_curves(records: Sequence[Record], loss: Loss, axis: Axis) -> dict[str, Columns]:
+class Look(NamedTuple):
+    """The colour and the dashes of a run's line."""
+
+    colour: str
+    dashes: tuple[int, ...] = ()
+
+
+def looks() -> Iterator[Look]:
+    """Yield all colours, and then the same ones with other dashes, without end."""
+    return itertools.cycle(Look(colour, dashes) for dashes in DASHES for colour in COLOURS)
+
+
+def looks_of(groups: Mapping[str, Sequence[Record]]) -> dict[str, Look]:
+    """Return the look of each group of `by_seeds`, for all figures. One worker alone is grey."""
+    coloured, grey = looks(), itertools.cycle(Look(INK, dashes) for dashes in DASHES)
+    return {
+        name: next(grey if group[0].row.get("is_alone") else coloured)
+        for name, group in groups.items()
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """The loss of a run, or the mean of its seeds.
+
+    Args:
+        target: the final loss of one worker alone, where it is compared with one.
+    """
+
+    columns: Columns
+    look: Look
+    has_failed: bool = False
+    is_alone: bool = False
+    target: float | None = None
+
+    def __len__(self) -> int:
+        return len(self.columns["x"])
+
+    @property
+    def end(self) -> tuple[float, float]:
+        """Return the position and the loss of the last point."""
+        return float(self.columns["x"][-1]), float(self.columns["loss"][-1])
+
+    def arrival(self) -> tuple[float, float] | None:
+        """Return where the drawn line first comes down to the target; None where it does not."""
+        xs, losses = self.columns["x"], self.columns["loss"]
+        if self.target is None or not (below := np.flatnonzero(losses <= self.target + 1e-12)).size:
+            return None
+        around = [below[0], max(below[0] - 1, 0)]
+        return float(np.interp(self.target, losses[around], xs[around])), self.target
+
+
+def loss_curves(records: Sequence[Record], loss: Loss, axis: Axis) -> dict[str, Curve]:
     """Return the losses of runs by name: one curve for those that differ only in their seed."""
-    groups = by_seeds(records).items()
-    return {name: _mean_and_range([r.points(loss) for r in group], axis) for name, group in groups}
+    groups = by_seeds(records)
+    curves = {}
+    for name, look in looks_of(groups).items():
+        rows = [record.row for record in groups[name]]
+        targets = [row["target_loss"] for row in rows if row.get("target_loss") is not None]
+        curves[name] = Curve(
+            _mean_and_range([record.points(loss) for record in groups[name]], axis),
+            look,
+            has_failed=any(row.get("failure") for row in rows),
+            is_alone=bool(rows[0].get("is_alone")),
+            target=fmean(targets) if targets and loss == "eval_loss" else None,
+        )
+    return curves
+
+
+def targets_of(curves: Mapping[str, Curve]) -> list[float]:
+    """Return the different targets of the curves."""
+    return sorted({curve.target for curve in curves.values() if curve.target is not None})
 
 
 def _mean_and_range(runs: Sequence[Sequence[Point]], axis: Axis) -> Columns:
@@ -96,28 +174,86 @@ def _mean_and_range(runs: Sequence[Sequence[Point]], axis: Axis) -> Columns:
     }
 
 
-def side_by_side(curves: Mapping[str, Columns]) -> dict[str, Columns]:
-    """Return the curves without those that begin at over three times the others' range.
+class View(NamedTuple):
+    """The edges of a plot of losses."""
+
+    left: float
+    right: float
+    bottom: float
+    top: float
+    is_logarithmic: bool = False
+
+    def outside(self, curves: Mapping[str, Curve], axis: Axis) -> dict[str, str]:
+        """Return a line for each curve that ends outside the plot, by its name."""
+        lines = {}
+        for name, curve in curves.items():
+            x, loss = curve.end if curve else (self.left, self.bottom)
+            if not (x <= self.right and self.bottom <= loss <= self.top):
+                unit = unit_for(axis.units, [x])
+                shown = f"{loss:.2f}" if 0.1 <= abs(loss) < 1e4 else f"{loss:.2g}"
+                position = f"{float(f'{x / unit.size:.3g}'):,g} {unit.name.strip(' ()')}".strip()
+                lines[name] = f"{name}: {shown} at {position}, outside the axes"
+        return lines
+
+    def free_side(self, curves: Mapping[str, Curve]) -> Literal["left", "right"]:
+        """Return the side on which the curves are least in the way below their target."""
+        arrivals = [met[0] for curve in curves.values() if (met := curve.arrival())]
+        return "left" if min(arrivals, default=self.right) > 0.4 * self.right else "right"
+
+
+def main_view(curves: Iterable[Curve], skipped: float = _FIRST_DROP) -> View:
+    """Return the part in which the curves can be told apart. See `View.outside` for the others.
+
+    A run that has failed does not count, nor does one that is far longer than the others.
+
+    Args:
+        skipped: the share of each curve's points, from its start, that may be above the top.
+    """
+    drawn = [curve for curve in curves if curve]
+    return whole_view(_side_by_side([c for c in drawn if not c.has_failed] or drawn), skipped)
+
+
+def whole_view(curves: Iterable[Curve], skipped: float = 0.0) -> View:
+    """Return the part that has all curves and their targets, without their `skipped` starts."""
+    xs, losses = [], []
+    for curve in filter(None, curves):
+        first = int(skipped * len(curve))
+        xs += [*curve.columns["x"][first:]]
+        losses += [*curve.columns["low"][first:], *curve.columns["high"][first:]]
+        losses += [] if curve.target is None else [curve.target]
+    losses = [float(loss) for loss in losses if math.isfinite(loss)] or [0.0]
+    low, high, right = min(losses), max(losses), float(max(xs, default=0.0)) or 1.0
+    left = float(min(xs, default=0.0)) if skipped > _FIRST_DROP else 0.0
+    room = 0.03 * ((right - left) or right)
+    left, right = max(0.0, left - room), right + room
+    if low > 0 and high > _LOGARITHMIC * low:
+        factor = (high / low) ** 0.05
+        return View(left, right, low / factor**2, high * factor, is_logarithmic=True)
+    room = 0.05 * ((high - low) or abs(high) or 1.0)
+    return View(left, right, low - 1.6 * room, high + room)  # a target's name is below its line
+
+
+def _side_by_side(curves: Sequence[Curve]) -> list[Curve]:
+    """Return the curves without those that begin at 3 times the others' range, or end at 10 times.
 
     Data parallel takes and sends a hundred times what the others do: it would squeeze their curves.
-    Curves without a point are left out.
     """
-    drawn = {label: curve for label, curve in curves.items() if len(curve["x"])}
+    near: list[Curve] = []
     reach = 0.0
-    for xs in sorted((curve["x"] for curve in drawn.values()), key=lambda xs: float(xs[0])):
-        if reach and xs[0] > 3 * reach:
-            break
-        reach = max(reach, xs[-1])
-    return {label: curve for label, curve in drawn.items() if curve["x"][0] <= reach}
+    for curve in sorted(curves, key=lambda curve: curve.end[0]):
+        is_far = curve.columns["x"][0] > 3 * reach or curve.end[0] > 10 * reach
+        if not (reach and is_far) or curve.is_alone:
+            near.append(curve)
+            reach = curve.end[0]
+    return near
 
 
 def picture(
-    curves: Mapping[str, Columns],
+    curves: Mapping[str, Curve],
     axis: Axis,
     *,
     loss: Loss = "eval_loss",
     title: str = "",
-    mark: float | None = None,
     kind: Kind = "png",
 ) -> bytes:
     """Return the curves as an image; empty where nothing was measured.
@@ -125,7 +261,6 @@ def picture(
     Args:
         loss: what was measured.
         title: what the picture shows.
-        mark: a position on the axis that gets a line.
         kind: "png"; "svg" without a background, for pages; "pdf" in black without a title, for
             papers.
 
@@ -134,68 +269,87 @@ def picture(
     with needs_extra("plot", "drawing"):
         from matplotlib import rc_context
         from matplotlib.figure import Figure
-    near = side_by_side(curves)
-    if not near:
+        from matplotlib.ticker import LogLocator
+    if not any(curves.values()):
         return b""
-    unit = unit_for(axis.units, [curve["x"][-1] for curve in near.values()])
+    view = main_view(curves.values())
+    unit = unit_for(axis.units, [view.right])
+    outside = view.outside(curves, axis)
     with rc_context(STYLE | (_FOR_PAPERS if kind == "pdf" else {})):
-        names = _NAME_HEIGHT * len(near)
-        figure = Figure(figsize=(7.6, _CURVES_HEIGHT + names + 0.9), layout="constrained")
+        figure = Figure(figsize=(_WIDTH, _HEIGHT), layout="constrained")
         plot = figure.add_subplot()
-        _draw_curves(plot, near, unit, names / (_CURVES_HEIGHT + names))
-        if mark is not None:
-            plot.axvline(mark / unit.size, color=INK, linestyle=":")
-        far = {k: curve for k, curve in curves.items() if len(curve["x"]) and k not in near}
-        plot.text(1, 1, _beyond(far, axis), transform=plot.transAxes, ha="right", va="top")
+        keys = {
+            outside.get(name, name): _draw_curve(plot, curve, unit)
+            for name, curve in curves.items()
+            if curve
+        }
+        _draw_targets(plot, curves, unit, view.free_side(curves))
+        plot.set_yscale("log" if view.is_logarithmic else "linear")
+        if view.is_logarithmic:  # the usual labels are formulas, which `STYLE` turns off
+            steps = (1, 2, 3, 5) if view.top < 300 * view.bottom else (1,)
+            plot.yaxis.set_major_locator(LogLocator(subs=steps))
+            plot.yaxis.set_major_formatter("{x:g}")
+            plot.yaxis.set_minor_formatter("")
+        plot.set_xlim(view.left / unit.size, view.right / unit.size)
+        plot.set_ylim(view.bottom, view.top)
         if kind != "pdf":
-            plot.set_title(textwrap.fill(title, 76), loc="left", fontsize=11, fontweight="bold")
+            plot.set_title(textwrap.fill(title, 68), loc="left", fontsize=11, fontweight="bold")
         plot.set_xlabel(axis.label.format(unit.name))
         measured = {"eval_loss": "evaluation", "train_loss": "training"}[loss]
         plot.set_ylabel(f"{measured} loss (lower is better)")
+        add_legend(figure, keys)
         file = BytesIO()
         undated = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(kind)
         figure.savefig(file, format=kind, dpi=150, metadata=undated, transparent=kind != "png")
     return file.getvalue()
 
 
-def _draw_curves(plot: Axes, near: Mapping[str, Columns], unit: Unit, share: float) -> None:
-    """Draw each curve with its range over seeds, and with its name on a line below its end.
+def _draw_curve(plot: Axes, curve: Curve, unit: Unit) -> Artist:
+    """Draw a curve with its range over seeds, and return its line."""
+    found, (colour, dashes) = curve.columns, curve.look
+    xs = found["x"] / unit.size
+    if (found["low"] < found["high"]).any():
+        plot.fill_between(xs, found["low"], found["high"], color=colour, alpha=0.15, lw=0)
+    marker = "o" if len(curve) <= 15 else ""  # more of them would hide the line
+    (line,) = plot.plot(
+        xs, found["loss"], marker=marker, markersize=3.5, lw=1.7, color=colour, dashes=dashes
+    )
+    return line
 
-    The longest run's name is the highest, so that no name is in another's way.
 
-    Args:
-        share: of the plot's height that the names take.
-    """
-    colours = itertools.cycle(COLOURS)
-    rows = sorted(near, key=lambda name: -near[name]["x"][-1])
-    for label, curve in near.items():
-        colour = next(colours)
-        xs = curve["x"] / unit.size
-        ys = curve["loss"]
-        plot.plot(xs, ys, marker="o", markersize=4, linewidth=2, color=colour)
-        if (curve["low"] < curve["high"]).any():
-            plot.fill_between(xs, curve["low"], curve["high"], color=colour, alpha=0.15, lw=0)
+def _draw_targets(plot: Axes, curves: Mapping[str, Curve], unit: Unit, side: str) -> None:
+    """Draw the final loss of one worker alone as a line, with a ring where a curve meets it."""
+    for target in targets_of(curves):
+        plot.axhline(target, color=INK, linestyle=":", linewidth=1.2)
         plot.annotate(
-            f" {label}",
-            (xs[-1], ys[-1]),
-            (xs[-1], share * (1 - (rows.index(label) + 0.8) / len(near))),
-            textcoords=("data", "axes fraction"),
-            color=colour,
-            arrowprops={"arrowstyle": "-", "color": colour, "relpos": (0, 0), "shrinkA": 0},
+            f"{TARGET}: {target:.3g}",
+            (0.01 if side == "left" else 0.99, target),
+            (0, -6),
+            xycoords=("axes fraction", "data"),
+            textcoords="offset points",
+            ha=side,
+            va="top",
+            fontsize=9,
         )
-    low = min(curve["low"].min() for curve in near.values())
-    high = max(curve["high"].max() for curve in near.values())
-    room = (high - low or 1.0) * 1.05
-    plot.set_ylim(high - room / (1 - share), high + 0.05 * room)
+    for curve in curves.values():
+        if (arrival := curve.arrival()) is not None:
+            x, loss = arrival
+            plot.plot(x / unit.size, loss, "o", ms=8, mfc="none", mew=1.7, color=curve.look.colour)
 
 
-def _beyond(far: Mapping[str, Columns], axis: Axis) -> str:
-    """Return where the curves end that are too far to the right, a line each."""
-    lines = []
-    for label, curve in far.items():
-        x, loss = curve["x"][-1], curve["loss"][-1]
-        unit = unit_for(axis.units, [x])
-        lines.append(
-            f"{label}: {loss:.2f} at {x / unit.size:,.0f} {unit.name} \N{RIGHTWARDS ARROW}"
-        )
-    return "\n".join(lines)
+def add_legend(figure: Figure, keys: Mapping[str, Artist]) -> None:
+    """Name the lines below the plot, where no curve is, and make the figure that much higher."""
+    names = [textwrap.fill(name, _LEGEND_CHARACTERS, break_on_hyphens=False) for name in keys]
+    num_columns = min(len(names), max(1, _LEGEND_CHARACTERS // (max(map(len, keys)) + 8)))
+    num_lines = math.ceil(sum(name.count("\n") + 1 for name in names) / num_columns)
+    figure.set_figheight(figure.get_figheight() + _LINE_HEIGHT * num_lines)
+    legend = figure.legend(
+        list(keys.values()),
+        ["-"] * len(names),  # matplotlib would leave out a name that begins with _
+        loc="outside lower center",
+        ncols=math.ceil(len(names) / math.ceil(len(names) / num_columns)),
+        frameon=False,
+        fontsize=9,
+    )
+    for text, name in zip(legend.get_texts(), names, strict=True):
+        text.set_text(name)

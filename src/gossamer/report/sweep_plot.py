@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 
-from gossamer.report.plots import COLOURS, STYLE, Points
+from gossamer.report.plots import STYLE, Points, add_legend, looks
 from gossamer.report.terminal_plot import draw_lines
 from gossamer.utils.shell import needs_extra
 
@@ -61,18 +61,15 @@ def sweep_as_svg(sweep: Sweep) -> bytes:
     with rc_context(STYLE):
         figure = Figure(figsize=(7.6, 4.4), layout="constrained")
         plot = figure.add_subplot()
-        for index, (method, found) in enumerate(sweep.lines().items()):
+        keys = {}
+        for (method, found), (colour, dashes) in zip(sweep.lines().items(), looks(), strict=False):
             xs, ys = zip(*found, strict=True)
-            colour = COLOURS[index % len(COLOURS)]
-            style = "-" if index < len(COLOURS) else "--"
-            plot.plot(
-                xs, ys, style, marker="o", markersize=4, linewidth=2, color=colour, label=method
-            )
+            (keys[method],) = plot.plot(xs, ys, marker="o", ms=4, color=colour, dashes=dashes)
         plot.set_xticks(list(sweep.ticks), list(sweep.ticks.values()))
         plot.set_xlabel(sweep.key)
         plot.set_ylabel("time spent training (%)")
         plot.set_ylim(0, 102)
-        plot.legend(frameon=False)
+        add_legend(figure, keys)
         file = BytesIO()
         figure.savefig(file, format="svg", metadata={"Date": None}, transparent=True)
     return file.getvalue()

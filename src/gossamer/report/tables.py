@@ -10,6 +10,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from gossamer.report.fitted_table import FittedTable
 from gossamer.report.outcomes import plain_words
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
@@ -66,6 +67,8 @@ def _perplexity(value: float) -> str:
 
 
 _QUALITY = (
+    Column("{} to\nalone's\nloss", "time_to_target_s", _number, units=TIME_UNITS),
+    Column("times\nas soon", "speedup", "{:.1f}".format),
     Column("rounds", "rounds_done", lambda v: f"{v:.0f}"),
     Column("training\nloss", "last_train_loss", lambda v: f"{v:.4f}"),
     Column("eval\nloss", "eval_loss", lambda v: f"{v:.4f}"),
@@ -79,13 +82,20 @@ _QUALITY = (
     Column("excess\nloss", "eval_excess_loss", lambda v: f"{v:.3g}"),
 )
 _COST = (
-    Column("util-\nisation", "utilization", lambda v: f"{v:.1%}"),
+    Column("utilisation", "utilization", lambda v: f"{v:.1%}"),
     Column("virtual\n{}", "time_s", _number, units=TIME_UNITS),
     Column("{} sent\n/ worker", "bytes_sent", _number, units=BYTE_UNITS),
     Column("consensus\nL2", "consensus_l2", _number),
     Column("JS\ndistance", "js_distance", lambda v: f"{v:.4f}"),
     Column("failed", "failed_transfers", _number, only_if_nonzero=True),
     Column("retries", "retries", _number, only_if_nonzero=True),
+)
+# The order in which columns go where they do not fit. None stands for a task's own metrics; the
+# loss, its interval and the time to the target stay.
+_DROPPED = (
+    *("consensus_l2", "js_distance", "eval_perplexity", "eval_bits_per_byte", "retries", None),
+    *("above_lowest_half", "above_lowest", "equal_time_eval_loss", "failed_transfers"),
+    *("eval_excess_loss", "utilization", "eval_accuracy", "bytes_sent", "rounds_done", "time_s"),
 )
 
 
@@ -106,7 +116,12 @@ def table_cells(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
 
     Columns of which no row knows anything are left out, and rows that failed are marked.
     """
-    headings = ["method"]
+    headings, body = _keyed_cells(rows)
+    return list(headings.values()), body
+
+
+def _keyed_cells(rows: Sequence[Row]) -> tuple[dict[str, str], list[list[str]]]:
+    headings = {"label": "method"}
     body = [[_name(row) + (" FAILED" if row.get("failure") else "")] for row in rows]
     equal_time = next((t for row in rows if (t := row.get("equal_time_s")) is not None), 0.0)
     for column in _columns(rows):
@@ -120,7 +135,7 @@ def table_cells(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
         heading = column.heading.format(unit.name, equal_time=format_duration(equal_time))
         if any(row.get("world") == "cluster" for row in rows):
             heading = heading.removeprefix("virtual\n")
-        headings.append(heading)
+        headings[column.key] = heading
         for cells, value in zip(body, values, strict=True):
             cells.append("-" if value is None else column.show(value / unit.size))
     return headings, body
@@ -135,7 +150,9 @@ def remarks(rows: Sequence[Row]) -> list[str]:
 def _unequal_training(rows: Sequence[Row]) -> list[str]:
     """Return a warning where runs that are compared by their last loss differ in training data."""
     ended = [row for row in rows if row.get("samples") and not row.get("failure")]
-    amounts = {row["samples"]: row for row in ended if "worker" not in row}
+    amounts = {
+        row["samples"]: row for row in ended if "worker" not in row and not row.get("is_alone")
+    }
     if not amounts or max(amounts) <= 1.05 * min(amounts):
         return []
     least, most = (amounts[choose(amounts)] for choose in (min, max))
@@ -148,14 +165,16 @@ def _unequal_training(rows: Sequence[Row]) -> list[str]:
 
 def comparison_table(rows: Sequence[Row]) -> Table:
     """Return the table of runs, one row each, with its remarks below."""
-    headings, body = table_cells(rows)
-    table = plain_table(_setting(rows), (), (), remarks=remarks(rows))
-    table.padding = 0  # 80 columns hold it all
-    table.add_column(headings[0], overflow="fold", min_width=8, vertical="bottom")
-    for heading in headings[1:]:
-        table.add_column(heading, justify="right", no_wrap=True, vertical="bottom")
-    for cells in body:
-        table.add_row(*cells)
+    headings, body = _keyed_cells(rows)
+    known = {"label", *(column.key for column in (*_QUALITY, *_COST))}
+    kinds = [key if key in known else None for key in headings]
+    drop = [index for key in _DROPPED for index, kind in enumerate(kinds) if kind == key]
+    table = plain_table(
+        _setting(rows), list(headings.values()), body, remarks=remarks(rows), drop=drop
+    )
+    table.padding = 0
+    for column in table.columns:
+        column.vertical = "bottom"
     return table
 
 
@@ -166,14 +185,18 @@ def plain_table(
     *,
     texts: Container[int] = (0,),
     remarks: Sequence[str] = (),
+    drop: Sequence[int] | None = None,
 ) -> Table:
     """Return a table of figures.
 
     Args:
         texts: indices of the columns with words, which are aligned left.
         remarks: lines below the table.
+        drop: indices of the columns that go where not all fit, the least important first. None:
+            the figures from the right.
     """
-    table = Table(
+    table = FittedTable(
+        drop=drop,
         title=title,
         title_justify="left",
         title_style="italic",
@@ -222,6 +245,7 @@ _SINGULAR = {"workers": "{} worker", "rounds": "{} round", "inner_steps": "{} in
 
 def _setting(rows: Sequence[Row]) -> str:
     """Return the settings that the rows have in common, for the title."""
+    rows = [row for row in rows if not row.get("is_alone")] or rows
     first = rows[0] if rows else {}
     parts = []
     for key, text in (

@@ -10,7 +10,32 @@ async function drawVisible() {
     const before = Bokeh.documents.length;
     await Bokeh.embed.embed_item(items[place.id], place.id);
     drawn.set(place.id, Bokeh.documents[before]);
+    zoom(place.id, true);
   }
+}
+
+// Shows the chosen part of a figure. Unless forced, it leaves one that the reader has zoomed into.
+function zoom(id, forced) {
+  const figure = drawn.get(id)?.roots()[0];
+  const part = items.zooms[id]?.[document.querySelector("input[name=show]:checked").value];
+  if (!figure || !part) return;
+  const ranges = [[figure.x_range, part.x], [figure.y_range, part.y]];
+  const moved = ranges.some(([r]) => r.start !== r.reset_start || r.end !== r.reset_end);
+  for (const [range, [start, end]] of ranges) {
+    range.setv({ reset_start: start, reset_end: end, ...(forced || !moved ? { start, end } : {}) });
+  }
+  document.getElementById(id).parentElement.querySelector("figcaption").textContent = part.note;
+}
+
+for (const button of document.querySelectorAll(".legend button")) {
+  button.addEventListener("click", () => {
+    const visible = button.ariaPressed === "false";
+    button.ariaPressed = String(visible);
+    const figure = drawn.get(button.closest("figure").querySelector(".plot").id)?.roots()[0];
+    for (const part of figure?.renderers ?? []) {
+      if (part.name === button.value) part.visible = visible;
+    }
+  });
 }
 
 for (const input of document.querySelectorAll(".choice input")) {
@@ -18,6 +43,7 @@ for (const input of document.querySelectorAll(".choice input")) {
     for (const part of document.querySelectorAll("[data-group]")) {
       if (part.dataset.group === input.name) part.hidden = part.dataset.choice !== input.value;
     }
+    if (input.name === "show") for (const id of drawn.keys()) zoom(id, true);
     drawing = drawing.then(drawVisible); // in turn, or figures would get each other's documents
   });
 }
@@ -41,12 +67,14 @@ async function follow() {
   const answer = await response.json();
   if (answer.shape !== items.shape) return location.reload();
   document.querySelector("[data-live=results]").innerHTML = answer.results;
+  items.zooms = answer.zooms;
   for (const [id, sources] of Object.entries(answer.columns)) {
     const doc = drawn.get(id);
     if (!doc) continue;
     for (const [name, columns] of Object.entries(sources)) {
       doc.get_model_by_name(items.source + name).data = columns;
     }
+    zoom(id, false);
   }
   setTimeout(follow, items.pause_ms);
 }

@@ -1,0 +1,57 @@
+"""The progress of runs on a live page: the round of how many, and the time that is left."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from gossamer.report.records import Record
+from gossamer.utils.units import format_duration
+
+_ROUNDS_TIMED = 20  # the newest ones: a run's pace changes when workers come and go
+
+
+class Progress(NamedTuple):
+    """How far a run is; `left_s` is None while its pace is not known."""
+
+    done: int
+    rounds: int
+    left_s: float | None
+
+    def __str__(self) -> str:
+        left = "not known yet" if self.left_s is None else f"about {format_duration(self.left_s)}"
+        return f"round {self.done:,} of {self.rounds:,}; time left: {left}"
+
+
+class Pace:
+    """Estimates the time that runs still take, from when their rounds have ended.
+
+    A simulation records only virtual time, so its rounds are timed here, as they are seen to end.
+    """
+
+    def __init__(self) -> None:
+        self._seen: dict[Path, list[tuple[int, float]]] = {}  # a round, and when it was first seen
+
+    def progress(self, record: Record, now_s: float) -> Progress | None:
+        """Return how far a run is; None where it is not running, or has no set number of rounds.
+
+        Args:
+            now_s: of a steady clock.
+        """
+        rounds = record.settings.get("train.rounds") or record.row.get("rounds")
+        if not rounds or not record.state.startswith("running"):
+            self._seen.pop(record.path, None)  # a pause is no part of its pace
+            return None
+        done = record.row["rounds_done"]
+        seen = self._seen.setdefault(record.path, [])
+        if not seen or seen[-1][0] != done:
+            seen.append((done, now_s))
+        ends = seen[1:]  # the first had ended at some time before it was seen
+        if record.is_real:
+            ends = [(event["round"], event["time_s"]) for event in record.of("round")]
+        ends = ends[-_ROUNDS_TIMED:]
+        if len(ends) < 2 or ends[-1][0] <= ends[0][0] or ends[-1][1] <= ends[0][1]:
+            return Progress(done, rounds, None)
+        round_s = (ends[-1][1] - ends[0][1]) / (ends[-1][0] - ends[0][0])
+        into_round_s = min(now_s - seen[-1][1], round_s)
+        return Progress(done, rounds, max(0.0, (rounds - done) * round_s - into_round_s))
