@@ -62,7 +62,8 @@ def test_the_written_plan_has_the_written_answer(
 ) -> None:
     page = "docs/how-to/plan.md"
     (tmp_path / "plan.toml").write_text(blocks(page, "toml")[0])
-    assert run(["plan", "--file", str(tmp_path / "plan.toml"), "--method", "GlobalM1"]) == 0
+    method = "--method=GlobalM1LocalM2-subset"
+    assert run(["plan", "--file", str(tmp_path / "plan.toml"), method]) == 0
     answer = capsys.readouterr().out.splitlines()[0]
     assert answer.startswith("Recommended") and answer in (ROOT / page).read_text("utf-8")
 

@@ -100,7 +100,7 @@ def test_a_stopped_plan_goes_on_with_the_large_model(gossamer: Any, folder: Path
         (("plan", "--tokens", "1B", "rounds", "--samples", "1M", "--workers", "2"), "ignored"),
         ((*ASKED, "--link", "1Gbit/s", "--sweep", "inner_steps=1,2", "--svg", "x.png"), ".svg exp"),
         ((*ASKED, "--link", "1Gbit/s", "--method", "diloco", "--method", "dilco"), "did you mean"),
-        ((*ASKED, "--link", "1Gbit/s", "--method", "diloco:codec=int4"), "give the name, 'diloco'"),
+        ((*ASKED, "--link", "1Gbit/s", "--method", "diloco:outer_lr=1"), "give the name, 'diloco'"),
         (("probe", "--workers", "2", "--out", "links"), "a file that ends in .toml expected"),
         (("probe",), "give --workers N at the site that listens"),
         (("probe", "--join", "127.0.0.1:1"), "say which worker this site is"),

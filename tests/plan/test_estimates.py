@@ -211,7 +211,7 @@ def test_all_methods_that_communicate_are_planned() -> None:
 
 def test_a_published_run_speaks_for_easier_ones() -> None:
     found = nearest_published("diloco", 1.5e9, 8, 100)
-    assert found is not None and found.increase == pytest.approx(0.0164, abs=2e-4)  # 15.52, 14.85
+    assert found is not None and found.increase == pytest.approx(0.0216, abs=2e-4)  # 18.65, 17.53
     assert found.covers(4, 30) and not found.covers(8, 200) and not found.covers(16, 100)
     assert nearest_published("storm", 1.5e9, 8, 100) is None
     small = nearest_published("diloco", 16e6, 4, 2)
@@ -223,27 +223,30 @@ def made(method: str, time_s: float, increase: float | None) -> RunEstimate:
     return RunEstimate(method, 100, time_s, 0.5, 1.0, None, 1.0, True, published)
 
 
-def test_the_shortest_run_with_an_accepted_loss_wins() -> None:
+def test_the_shortest_run_with_its_extra_tokens_wins() -> None:
+    """5 % more loss take about 2.2 times the tokens, and 2 % about 1.4 times."""
     asked = question()
     quick, fine, unknown = made("a", 10, 0.05), made("b", 20, 0.02), made("c", 5, None)
-    assert best_of(asked, [quick, fine, unknown]) == fine
-    assert best_of(asked.model_copy(update={"extra_loss": 0.1}), [quick, fine]) == quick
-    as_quick = made("d", 20.5, 0.01)
+    assert best_of(asked, [quick, fine, unknown]) == quick
+    assert best_of(asked, [replace(quick, time_s=15), fine]) == fine
+    assert best_of(asked.changed({"extra_loss": 0.03}), [quick, fine]) == fine
+    assert best_of(asked, [made("e", 1, 0.5), unknown]) is None  # out of reach
+    as_quick = made("d", 24.5, 0.01)
     assert best_of(asked, [fine, as_quick]) == as_quick  # equally long: the lower loss
     assert best_of(asked, [replace(fine, fits=False), unknown]) is None
 
 
 def test_the_answer_changes_with_the_links() -> None:
-    asked = question(sites=[{"gpus": "8xA100"}] * 4, network="300Mbit/s")
-    found = [estimate(asked, method) for method in ("diloco", "LocalM1M2")]
+    asked = question(sites=[{"gpus": "8xA100"}] * 4, network="100Mbit/s")
+    found = [estimate(asked, method) for method in ("diloco", "GlobalM1")]
     decision = decide(asked, found)
-    assert decision.best is not None and decision.best.method == "LocalM1M2"
-    change = next(c for c in decision.changes if c.what == "network.bandwidth")
-    assert change.method == "diloco" and change.factor > 1
+    assert decision.best is not None and decision.best.method == "GlobalM1"
+    change = next(c for c in decision.changes if c.what == "network.bandwidth" and c.factor > 1)
+    assert change.method == "diloco"
     rarer = next(c for c in decision.changes if c.what == "inner_steps" and c.factor > 1)
-    assert rarer.method == ALONE  # no loss is published, and one site goes on without the others
+    assert rarer.method == ALONE  # the published losses are much higher there
     faster = with_value(asked, "network.bandwidth", asked.network.bandwidth * change.factor * 1.3)
-    best = best_of(faster, [estimate(faster, method) for method in ("diloco", "LocalM1M2")])
+    best = best_of(faster, [estimate(faster, method) for method in ("diloco", "GlobalM1")])
     assert best is not None and best.method == "diloco"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,9 +25,10 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from gossamer.commands.plan_network import Shares
-    from gossamer.plan.decision import Asked, Change, Decision, DroppedSite, Result
-    from gossamer.plan.estimate import Alone, RunEstimate
+    from gossamer.plan.decision import Asked, Decision, DroppedSite, Result
+    from gossamer.plan.estimate import RunEstimate
     from gossamer.plan.question import Question
+    from gossamer.plan.start import Start
     from gossamer.report.sweep_plot import Sweep
 
 
@@ -46,8 +46,8 @@ SiteOption = Annotated[
         "--site",
         metavar="GPUS[:KEY=VALUE,...]",
         help="Number and type of a site's GPUs, such as 8xH100 or "
-        "8xA100:name=Oslo,price=1.8; with inbound=false it accepts no connection. Give two or "
-        "more sites.",
+        "8xA100:name=Oslo,price=1.8; with inbound=false it accepts no connection, and "
+        "host= is its address in the commands. Give two or more sites.",
     ),
 ]
 LinkOption = Annotated[
@@ -80,9 +80,24 @@ PlannedOption = Annotated[
     typer.Option(
         "--method",
         metavar="NAME",
-        help="A method or preset, which is planned with its default settings. Repeatable.",
+        help="A method or preset, which is planned with its default settings, or "
+        "NAME:codec=int4. Repeatable.",
         autocompletion=complete_from(method_names),
     ),
+]
+AllOption = Annotated[
+    bool, typer.Option("--all", help="Show all methods, with their traffic and memory.")
+]
+StartOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="End with the commands that start this method, in place of the recommended run.",
+        autocompletion=complete_from(method_names),
+    ),
+]
+SvgOption = Annotated[
+    Path | None, typer.Option(metavar="FILE", help="File for the picture of --sweep (.svg).")
 ]
 SweepOption = Annotated[
     str | None,
@@ -114,19 +129,19 @@ def plan(
     ] = None,
     inner_steps: StepsOption = None,
     methods: PlannedOption = None,
+    show_all: AllOption = False,
+    start: StartOption = None,
     sweep: SweepOption = None,
-    svg: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="File for the picture of --sweep (.svg).")
-    ] = None,
+    svg: SvgOption = None,
     file: FileOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
     """Compare the time, cost and traffic of all methods for a run over several sites.
 
-    Nothing is trained: a few rounds of each method are simulated. The output begins with a
-    recommendation and its reason. It also shows what each site would need alone, and at which link
-    rates or inner steps another method is better.
+    Nothing is trained: a few rounds of each method are simulated, and its published loss is turned
+    into extra tokens. The output recommends the method or the single site that is the soonest at
+    equal loss, says when another is better, and ends with the commands that start the run.
 
     Examples:
 
@@ -146,20 +161,22 @@ def plan(
     }
     given = {key: value for key, value in given.items() if value is not None}
     if context.invoked_subcommand is not None:
-        if given or file or sweep or methods or changes:
+        if given or file or sweep or methods or changes or show_all or start:
             raise ConfigError(
                 f"options before {context.invoked_subcommand!r} would be ignored; put them after it"
             )
         return
     check_ending("--svg", svg, ".svg")
     question = _question(given, file, changes or [])
-    _check_methods(methods or [])
+    _check_methods(question, methods or [], start)
     if sweep is not None:
+        if show_all or start:
+            raise ConfigError("--all and --start would be ignored by --sweep; leave them out")
         _sweep(question, sweep, methods, svg, json=json)
         return
     if svg is not None:
         raise ConfigError("--svg is the picture of a --sweep; give one")
-    _answer(question, methods, json=json)
+    _answer(question, methods, start, show_all=show_all, json=json)
 
 
 def _site(text: str) -> dict[str, str]:
@@ -174,15 +191,17 @@ def _site(text: str) -> dict[str, str]:
     return table
 
 
-def _check_methods(names: list[str]) -> None:
+def _check_methods(question: Question, names: list[str], start: str | None) -> None:
     """Raise `ConfigError` for a method that does not exist: it would only be left out."""
     from gossamer.methods import find_method
+    from gossamer.plan.estimate import with_codec
 
-    for name in names:
+    given = [("--method", name) for name in names] + ([("--start", start)] if start else [])
+    for option, name in given:
         try:
-            find_method(name)
+            find_method(with_codec(name, question)[0])
         except ConfigError as error:
-            raise ConfigError(f"--method: {error}") from None
+            raise ConfigError(f"{option}: {error}") from None
 
 
 def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Question:
@@ -216,12 +235,16 @@ def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Q
 # -------------------------------------------------------------------------------------- the answer
 
 
-def _answer(question: Question, methods: list[str] | None, *, json: bool) -> None:
+def _answer(
+    question: Question, methods: list[str] | None, start: str | None, *, show_all: bool, json: bool
+) -> None:
+    from gossamer.commands import plan_answer
     from gossamer.plan.decision import choose_sites, decide, factors_to_estimate
     from gossamer.plan.estimate import RunEstimate, all_methods, estimate_or_reason
     from gossamer.report.tables import stdout_console
 
-    names = list(dict.fromkeys(methods or reversed(all_methods())))  # the slowest first
+    wanted = methods or reversed(all_methods())  # the slowest first
+    names = list(dict.fromkeys([*wanted, *([start] if start else [])]))
     known: dict[tuple[int, str, float], Result] = {}
 
     def results_of(cells: list[Asked], label: str = "sites") -> list[Result]:
@@ -245,16 +268,37 @@ def _answer(question: Question, methods: list[str] | None, *, json: bool) -> Non
     estimates.sort(key=lambda e: e.time_s)
     decision = decide(question, estimates, lambda asked: found[asked[1:]])
     shares = network_shares(question, estimates)
+    started = _started(question, decision, present[start] if start else None)
     if json:
-        print_json(_as_json(question, estimates, refused, decision, left_out, shares=shares))
+        content = _as_json(question, estimates, refused, decision, left_out, shares=shares)
+        print_json({**content, "start": asdict(started[1]) if started else None})
         return
+    print_note(plan_answer.assumptions(question, has_distance="distance" in shares))
     console = stdout_console()
-    lines = _recommendation_lines(question, decision, left_out, estimates)
-    lines += network_lines(question, (decision.best or estimates[0]).method, shares)
-    for line in [*lines, ""]:
+    for line in [*plan_answer.recommendation_lines(question, decision), ""]:
         console.print(line, soft_wrap=True)
-    console.print(_table(question, estimates))
-    print_note(_assumptions(question, has_distance="distance" in shares))
+    for table in plan_answer.tables(question, decision, estimates, show_all=show_all):
+        console.print(table)
+        console.print()
+    lines = plan_answer.detail_lines(question, decision, left_out, estimates)
+    lines += network_lines(question, (decision.best or estimates[0]).method, shares)
+    for line in [*lines, *(["", *plan_answer.start_lines(*started)] if started else [])]:
+        console.print(line, soft_wrap=True)
+
+
+def _started(
+    question: Question, decision: Decision, asked: Result | None
+) -> tuple[str, Start] | None:
+    """Return the title and the commands of the run of `--start`, or else the recommended one."""
+    from gossamer.plan.start import start_alone, start_together
+
+    if isinstance(asked, str):
+        raise ConfigError(f"--start: {asked}")
+    if asked is None and decision.stays_alone:
+        site = next(found.site for found in decision.sites if found.fits)
+        return f"{site} alone", start_alone(question, site)
+    found = asked or decision.best
+    return None if found is None else (found.method, start_together(question, found))
 
 
 def _report_refused(refused: dict[str, str], *, are_all: bool) -> None:
@@ -263,183 +307,6 @@ def _report_refused(refused: dict[str, str], *, are_all: bool) -> None:
         raise ConfigError("; ".join(f"{name}: {why}" for name, why in refused.items()))
     for name, why in refused.items():
         print_note(f"left out: {name} ({why})")
-
-
-def _recommendation_lines(
-    question: Question,
-    decision: Decision,
-    left_out: list[DroppedSite],
-    estimates: list[RunEstimate],
-) -> list[str]:
-    """Return the recommendation with its reasons and alternatives, as lines."""
-    from gossamer.plan.decision import faster_without_loss
-    from gossamer.utils.units import format_bytes, format_count, format_duration
-
-    best = decision.best
-    first = decision.sites[0]
-    lines = []
-    if decision.stays_alone:
-        first = next(site for site in decision.sites if site.fits)
-        lines.append(f"Recommended: train at {first.site} alone: {_costs(first)}.")
-        lines.append(
-            f"Why: over the {question.num_sites} sites, {best.method} takes "
-            f"{format_duration(best.time_s)}, and no method with an accepted published loss is "
-            f"faster."
-            if best is not None
-            else f"Why: no method for the {question.num_sites} sites suits, for its loss or memory."
-        )
-    elif best is not None:
-        steps = f" with H = {best.inner_steps}" if best.inner_steps > 1 else ""
-        lines.append(f"Recommended: {best.method}{steps}: {_costs(best)}, {_busy(best)}.")
-        known = best.published if best.method != "data_parallel" else None
-        loss = f": {known}" if known is not None else ""
-        lines.append(
-            f"Why: the shortest run among methods whose published loss is at most "
-            f"{question.extra_loss:.0%} above data parallel's{loss}."
-        )
-    elif small := [str(site.site) for site in decision.sites if not site.fits]:
-        lines.append(
-            f"No method can be recommended: a replica takes {format_bytes(first.memory)} without "
-            f"activations, more than the GPUs of {', '.join(small)} have. Plan with more of them."
-        )
-    else:
-        lines.append(
-            f"No method can be recommended: none that fits has a published loss at most "
-            f"{question.extra_loss:.0%} above data parallel's. Lower inner_steps."
-        )
-    if faster := faster_without_loss(question, decision, estimates):
-        times = "; ".join(f"{e.method} {format_duration(e.time_s)}" for e in faster)
-        lines.append(
-            f"Faster, but with losses published only for fewer sites or inner steps: {times}."
-        )
-    for found in left_out:
-        with_it = f"the best choice takes {format_duration(found.time_s)}"
-        if found.time_s == math.inf:
-            with_it = "no method can be recommended"
-        lines.append(f"Left out: {found.site}, as its link is the slowest: with it {with_it}.")
-    lines.append(_listed("One site alone", [f"{a.site} {_costs(a)}" for a in decision.sites]))
-    if len(set(question.shares())) > 1:
-        tokens = [format_count(float(f"{question.step_tokens * s:.2g}")) for s in question.shares()]
-        parts = [f"{site} {part}" for site, part in zip(question.sites, tokens, strict=True)]
-        lines.append(_listed("Tokens in a step, by the speed of each site", parts))
-    lines += [_changed(question, change) for change in decision.changes]
-    return lines + _rank_lines(question, best or estimates[0], estimates)
-
-
-def _rank_lines(question: Question, shown: RunEstimate, estimates: list[RunEstimate]) -> list[str]:
-    """Return the pause and the ranks' host memory with one method, and the syncers' with all."""
-    from gossamer.utils.units import format_bytes, format_duration
-
-    ranks = zip(question.sites, shown.rank_host_memory, strict=True)
-    lines = [
-        f"Pause with {shown.method}: {format_duration(shown.pause_s)} in each round, "
-        f"{shown.pause_share:.1%} of the time.",
-        _listed(
-            f"Host memory for each rank with {shown.method}",
-            [f"{site} {format_bytes(size)}" for site, size in ranks],
-        ),
-    ]
-    syncers = [
-        f"{found.method} {format_bytes(found.syncer_host_memory)}"
-        for found in estimates
-        if found.syncer_host_memory is not None
-    ]
-    return [*lines, _listed("Host memory for a syncer", syncers)] if syncers else lines
-
-
-def _listed(title: str, parts: list[str]) -> str:
-    """Return a line with what is known of each site; sites that are alike are named once."""
-    return f"{title}: {'; '.join(dict.fromkeys(parts))}."
-
-
-def _costs(found: RunEstimate | Alone) -> str:
-    from gossamer.utils.units import format_duration
-
-    money = "" if found.cost is None else f" for {found.cost:,.0f}"
-    room = "" if found.fits else " (if it had the memory)"
-    return f"{format_duration(found.time_s)}{money}{room}"
-
-
-def _busy(found: RunEstimate) -> str:
-    return f"{found.utilization:.0%} of the time spent training"
-
-
-def _changed(question: Question, change: Change) -> str:
-    from gossamer.plan.decision import ALONE
-    from gossamer.utils.units import write_rate
-
-    better = "one site alone" if change.method == ALONE else change.method or "none"
-    if change.what == "inner_steps":
-        side = "more" if change.factor > 1 else "fewer"
-        steps = max(1, round(question.inner_steps * change.factor))
-        why = ""
-        if change.factor > 1 and change.method in (ALONE, "data_parallel"):
-            why = ", as no faster method has a published loss for it"
-        return f"With {steps} inner steps or {side}: {better}{why}."
-    rate = float(f"{8 * question.network.bandwidth * change.factor:.2g}") / 8  # read in bits
-    side = "more" if change.factor > 1 else "less"
-    if question.network.workers or question.network.pairs:
-        return f"With {change.factor:.2g} times the rate of every link or {side}: {better}."
-    return f"With links of about {write_rate(rate)} or {side}: {better}."
-
-
-def _assumptions(question: Question, *, has_distance: bool) -> str:
-    from gossamer.utils.units import format_count
-
-    shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
-    speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak"
-    if question.step_time is not None:
-        speed = f"an inner step takes {question.step_time:.3g} s at the fastest site"
-    unpriced = [site for site in question.sites if question.hourly_price(site) is None]
-    money = ""
-    if 0 < len(unpriced) < question.num_sites:
-        money = f"; no cost of all sites, as {unpriced[0]} has no price"
-    model = question.model()
-    active = ""
-    if model.num_active < model.num_parameters:
-        active = f" ({format_count(model.num_active)} active)"
-    every = question.checkpoint_every
-    saved = {0: "no checkpoints", 1: "a checkpoint in each round"}
-    distance = ""
-    if not has_distance:
-        distance = "; no distance: add latency=75ms to --link, or measure with `gossamer probe`"
-    return (
-        f"{format_count(model.num_parameters)} parameters{active}, "
-        f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; payloads "
-        f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and "
-        f"{saved.get(every, f'a checkpoint every {every} rounds')}{money}{distance}"
-    )
-
-
-def _table(question: Question, estimates: list[RunEstimate]) -> Any:
-    from rich import box
-    from rich.table import Table
-
-    from gossamer.utils.units import format_bytes, format_duration
-
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
-    table.add_column("method", no_wrap=True)
-    has_price = any(found.cost is not None for found in estimates)
-    headings = ["time", "utilisation", "sent by\na site", *(["money"] if has_price else [])]
-    for heading in [*headings, "memory\nof a site"]:
-        table.add_column(heading, justify="right", no_wrap=True)
-    table.add_column("published loss against data parallel")
-    for found in estimates:
-        money = [] if not has_price else ["-" if found.cost is None else f"{found.cost:,.0f}"]
-        memory = format_bytes(found.memory) + ("" if found.fits else " (too much)")
-        loss = "the reference" if found.method == "data_parallel" else "not published"
-        if found.published is not None:
-            loss = str(found.published)
-        table.add_row(
-            found.method,
-            format_duration(found.time_s),
-            f"{found.utilization:.1%}",
-            format_bytes(found.num_bytes),
-            *money,
-            memory,
-            loss,
-        )
-    return table
 
 
 def _as_json(
@@ -453,9 +320,15 @@ def _as_json(
 ) -> dict[str, Any]:
     def row(found: RunEstimate) -> dict[str, Any]:
         published = found.published.as_json() if found.published is not None else None
+        factors = found.token_factors(question.num_sites)
         return {
             **asdict(found),
             "published": published,
+            "token_factors": factors,
+            "equal_loss_times_s": factors and factors.times(found.time_s),
+            "equal_loss_costs": None
+            if found.cost is None
+            else factors and factors.times(found.cost),
             "distance_share": shares.get("distance", {}).get(found.method, 0.0),
             "relay_share": shares.get("relay", {}).get(found.method, 0.0),
         }

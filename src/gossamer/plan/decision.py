@@ -1,4 +1,8 @@
-"""The recommended method, and the settings at which another one is better."""
+"""The recommended method, and the settings at which another one is better.
+
+Choices are compared at equal loss: that of data parallel training on the question's tokens, which
+is also that of one site alone.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
-from gossamer.plan.estimate import Alone, RunEstimate, alone, estimate_or_reason
+from gossamer.plan.estimate import Alone, RunEstimate, alone, estimate_or_reason, name_of
 from gossamer.plan.evidence import PUBLISHED, nearest_published
 from gossamer.plan.question import PlannedSite, Question
 
@@ -52,7 +56,7 @@ class Decision:
     Args:
         best: the recommended method; None where no method's published loss is accepted.
         sites: what each site would need alone, the fastest first.
-        stays_alone: one site without the others is faster.
+        stays_alone: one site without the others reaches the loss as soon.
         changes: where the answer changes.
     """
 
@@ -66,19 +70,29 @@ def best_of(question: Question, estimates: Sequence[RunEstimate]) -> RunEstimate
     """Return the recommended one of several methods.
 
     Only methods count with an accepted published loss, for about as many workers and inner steps.
-    The shortest run wins, and of equally long ones that with the lowest loss.
+    The shortest run with its extra tokens wins, and of equally long ones that with the lowest loss.
     """
-    losses = {e.method: e.loss_increase(question.num_sites) for e in estimates}
     accepted = [
-        (loss, e)
+        (loss, time_s, e)
         for e in estimates
-        if (loss := losses[e.method]) is not None and loss <= question.extra_loss and e.fits
+        if (loss := e.loss_increase(question.num_sites)) is not None
+        and _is_accepted(question, loss)
+        and (time_s := e.equal_loss_time_s(question.num_sites)) < math.inf
+        and e.fits
     ]
     if not accepted:
         return None
-    shortest = min(e.time_s for _, e in accepted)
-    near = [(loss, e) for loss, e in accepted if e.time_s <= _AS_FAST * shortest]
-    return min(near, key=lambda pair: (pair[0], pair[1].time_s, pair[1].method))[1]
+    shortest = min(time_s for _, time_s, _ in accepted)
+    near = [found for found in accepted if found[1] <= _AS_FAST * shortest]
+    return min(near, key=lambda found: (*found[:2], found[2].method))[2]
+
+
+def _is_accepted(question: Question, increase: float) -> bool:
+    return question.extra_loss is None or increase <= question.extra_loss
+
+
+def _time_of(question: Question, best: RunEstimate | None) -> float:
+    return math.inf if best is None else best.equal_loss_time_s(question.num_sites)
 
 
 def faster_without_loss(
@@ -86,8 +100,7 @@ def faster_without_loss(
 ) -> list[RunEstimate]:
     """Return the three fastest methods that are left out only as no loss covers so many sites."""
     times = [found.time_s for found in decision.sites if found.fits]
-    times += [decision.best.time_s] if decision.best is not None else []
-    limit = min(times, default=math.inf) / _AS_FAST
+    limit = min([*times, _time_of(question, decision.best)]) / _AS_FAST
     found = [
         e
         for e in estimates
@@ -101,10 +114,19 @@ def faster_without_loss(
 
 @dataclass(frozen=True, slots=True)
 class DroppedSite:
-    """A site whose link is so slow that the run is faster without it; `time_s` is that with it."""
+    """A site whose link is so slow that the run is faster without it.
+
+    Args:
+        site: that is left out.
+        time_s: of the best method with this site, for the question's tokens; infinite: none suits.
+        method: that method.
+        equal_loss_time_s: its time with the extra tokens.
+    """
 
     site: PlannedSite
     time_s: float
+    method: str | None = None
+    equal_loss_time_s: float = math.inf
 
 
 def choose_sites(
@@ -116,14 +138,15 @@ def choose_sites(
         methods: to choose from.
         estimates_of: returns an estimate, or why there is none, for each question.
     """
-    known = [method for method in methods if method in _with_known_loss(question)]
+    known = [method for method in methods if _has_known_loss(question, method)]
 
-    def time_s(question: Question) -> float:
+    def best_for(question: Question) -> RunEstimate | None:
         found = estimates_of([(question, method, 1.0) for method in known])
-        best = best_of(question, [result for result in found if isinstance(result, RunEstimate)])
-        alone_s = (alone(question, site) for site in question.sites)
-        times = [found.time_s for found in alone_s if found.fits]
-        return min([*times, math.inf if best is None else best.time_s])
+        return best_of(question, [result for result in found if isinstance(result, RunEstimate)])
+
+    def time_s(question: Question, best: RunEstimate | None) -> float:
+        singles = (alone(question, site) for site in question.sites)
+        return min([*(found.time_s for found in singles if found.fits), _time_of(question, best)])
 
     sites: list[PlannedSite] = []
     questions = [question]
@@ -135,14 +158,20 @@ def choose_sites(
         questions.append(fewer[1])
     if not sites:
         return question, []
-    times = [time_s(question) for question in questions]
-    best = min(range(len(times)), key=lambda i: (times[i] > _AS_FAST * min(times), i))
-    return questions[best], [DroppedSite(*pair) for pair in zip(sites[:best], times, strict=False)]
+    bests = [best_for(question) for question in questions]
+    times = [time_s(*pair) for pair in zip(questions, bests, strict=True)]
+    chosen = min(range(len(times)), key=lambda i: (times[i] > _AS_FAST * min(times), i))
+    return questions[chosen], [
+        DroppedSite(site, math.inf)
+        if best is None
+        else DroppedSite(site, best.time_s, best.method, _time_of(with_it, best))
+        for site, with_it, best in zip(sites[:chosen], questions, bests, strict=False)
+    ]
 
 
 def factors_to_estimate(question: Question, method: str) -> tuple[float, ...]:
     """Return the factors on the rates of the network at which `decide` asks for a method."""
-    return (1.0, 1 / _REACH, _REACH) if method in _with_known_loss(question) else (1.0,)
+    return (1.0, 1 / _REACH, _REACH) if _has_known_loss(question, method) else (1.0,)
 
 
 def decide(
@@ -158,7 +187,7 @@ def decide(
     best = best_of(question, estimates)
     sites = sorted((alone(question, site) for site in question.sites), key=lambda a: a.time_s)
     alone_s = min((a.time_s for a in sites if a.fits), default=math.inf)
-    answer = _answer(best, alone_s)
+    answer = _answer(question, best, alone_s)
     return Decision(
         best=best,
         sites=tuple(sites),
@@ -167,16 +196,16 @@ def decide(
     )
 
 
-def _answer(best: RunEstimate | None, alone_s: float) -> str | None:
+def _answer(question: Question, best: RunEstimate | None, alone_s: float) -> str | None:
     """Return the best method's name, or `ALONE` where a site that takes `alone_s` is as fast."""
-    if alone_s < math.inf and (best is None or alone_s <= best.time_s):
+    if alone_s < math.inf and alone_s <= _AS_FAST * _time_of(question, best):
         return ALONE
     return best.method if best is not None else None
 
 
-def _with_known_loss(question: Question) -> set[str]:
-    accepted = {p.method for p in PUBLISHED if p.increase <= question.extra_loss}
-    return accepted | {"data_parallel"}
+def _has_known_loss(question: Question, method: str) -> bool:
+    accepted = {p.method for p in PUBLISHED if _is_accepted(question, p.increase)}
+    return name_of(method) in accepted | {"data_parallel"}
 
 
 def _changes(
@@ -187,7 +216,7 @@ def _changes(
     estimate_at: Callable[[Asked], Result],
 ) -> list[Change]:
     """Return the nearest rates and numbers of inner steps, up and down, with another answer."""
-    known = [e for e in estimates if e.method in _with_known_loss(question)]
+    known = [e for e in estimates if _has_known_loss(question, e.method)]
     times = {
         e.method: _time_by_rate(
             {f: estimate_at((question, e.method, f)) for f in (1 / _REACH, _REACH)}, e
@@ -197,13 +226,13 @@ def _changes(
 
     def with_rates(factor: float) -> str | None:
         found = best_of(question, [replace(e, time_s=times[e.method](factor)) for e in known])
-        return _answer(found, alone_s)
+        return _answer(question, found, alone_s)
 
     def with_steps(factor: float) -> str | None:
         """Return the answer for other steps: doubling them saves as much as doubling the rate."""
         steps = max(1, round(question.inner_steps * factor))
         found = best_of(question, [_with_steps(question, e, steps, times[e.method]) for e in known])
-        return _answer(found, alone_s)
+        return _answer(question, found, alone_s)
 
     changes = []
     searches: tuple[tuple[Setting, Callable[[float], str | None]], ...] = (
@@ -234,7 +263,7 @@ def _with_steps(
         found,
         inner_steps=steps,
         time_s=time_of(factor) - saved_s,
-        published=nearest_published(found.method, size, sites, steps),
+        published=nearest_published(name_of(found.method), size, sites, steps),
     )
 
 

@@ -6,6 +6,7 @@ ones, so a run of months is known after three of them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +22,7 @@ from gossamer.plan.evidence import Published, nearest_published
 from gossamer.plan.links import scaled
 from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Question
 from gossamer.plan.rank_costs import StateBytes, exchange_s
+from gossamer.plan.scaling import Range
 from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.settings import Network
@@ -30,11 +32,14 @@ from gossamer.training.settings import Training
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
 _FEW_STEPS = 2
+_CODEC = ":codec="
 
 # Settings for sites of unequal speed, where a method has them.
 _SETTINGS: dict[str, dict[str, Any]] = {"gasloc": {"local_steps": "by_time"}}
 # Methods that never send anything: one worker's optimizers, to compare others with.
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
+# Methods whose default is one of their presets.
+_ONLY_PRESETS = {"factored_gossip"}
 # Methods that communicate in every step: a few steps show what many take.
 _EACH_STEP = {"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"}
 # Methods that make their own steps: a few long ones take as long as many short ones.
@@ -80,6 +85,7 @@ class RunEstimate:
         rank_host_memory: bytes of host memory that each rank adds at its peak, by site.
         syncer_host_memory: bytes that each syncer takes; None: the method has none.
         round_s: seconds of a round of the question's inner steps, with its pause.
+        num_rounds: of these rounds in the run.
     """
 
     method: str
@@ -96,14 +102,26 @@ class RunEstimate:
     rank_host_memory: tuple[float, ...] = ()
     syncer_host_memory: float | None = None
     round_s: float = 0.0
+    num_rounds: float = 0.0
 
     def loss_increase(self, num_sites: int) -> float | None:
         """Return the published loss above data parallel's; None where none covers this run."""
-        if self.method == "data_parallel":
+        if name_of(self.method) == "data_parallel":
             return 0.0
         found = self.published
         covers = found is not None and found.covers(num_sites, self.inner_steps)
         return found.increase if found is not None and covers else None
+
+    def token_factors(self, num_sites: int) -> Range | None:
+        """Return the factor on the tokens for data parallel's loss; None: no loss is published."""
+        if self.loss_increase(num_sites) is None:
+            return None
+        return Range(1.0, 1.0) if self.published is None else self.published.token_factors
+
+    def equal_loss_time_s(self, num_sites: int) -> float:
+        """Return the time to data parallel's loss by the less favourable fit; infinite: unknown."""
+        factors = self.token_factors(num_sites)
+        return math.inf if factors is None else factors.high * self.time_s
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +136,27 @@ class Alone:
 
 
 def all_methods() -> list[str]:
-    """Return the names to plan: methods that communicate, and presets in place of their method."""
-    presets = {base for base, _ in PRESETS.values()}
-    return [*(name for name in METHODS if name not in _ALONE | presets), *PRESETS]
+    """Return the names to plan: methods that communicate, and presets."""
+    return [*(name for name in METHODS if name not in _ALONE | _ONLY_PRESETS), *PRESETS]
+
+
+def name_of(method: str) -> str:
+    """Return the name in "NAME" or "NAME:codec=int4"."""
+    return method.partition(_CODEC)[0]
+
+
+def with_codec(method: str, question: Question) -> tuple[str, Question]:
+    """Return the name in "NAME:codec=int4", and the question with such payloads.
+
+    Raises `ConfigError`.
+    """
+    name, has_codec, codec = method.partition(_CODEC)
+    return name, question.changed({"payload_dtype": codec}) if has_codec else question
+
+
+def planned_settings(question: Question, name: str) -> dict[str, Any]:
+    """Return the settings in which a planned method differs from its defaults or its preset."""
+    return {"inner_steps": question.inner_steps, **_SETTINGS.get(find_method(name)[0].name, {})}
 
 
 def estimate(
@@ -133,16 +169,15 @@ def estimate(
     """Return what a run with a method takes.
 
     Args:
-        method: a name or preset.
+        method: a name or preset, perhaps with ":codec=int4".
         faster: factor on all rates of the network.
         change: returns the network to simulate, in place of the question's.
 
     Raises `ConfigError` where the method does not suit the sites.
     """
-    kind, _ = find_method(method)
-    built = build_method(
-        method, {"inner_steps": question.inner_steps, **_SETTINGS.get(kind.name, {})}
-    )
+    name, question = with_codec(method, question)
+    kind, _ = find_method(name)
+    built = build_method(name, planned_settings(question, name))
     network = question.links(built.num_syncers)
     network = network if change is None else change(network)
     cost = _round_cost(question, built, network if faster == 1 else scaled(network, faster))
@@ -168,12 +203,13 @@ def estimate(
         cost=_price(question, question.sites, time_s),
         memory=memory,
         fits=all(memory <= site.num_gpus * site.gpu.memory for site in question.sites),
-        published=nearest_published(method, model.num_parameters, question.num_sites, steps),
+        published=nearest_published(name, model.num_parameters, question.num_sites, steps),
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
         syncer_host_memory=_syncer_host_memory(question, built),
         round_s=round_s / simulated,
+        num_rounds=num_rounds * simulated,
     )
 
 
@@ -235,6 +271,9 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         ends = [event["time_s"] for event in result.history if event["kind"] == "round"]
         time_s = summary["time_s"] - ends[-2]
         num_bytes = result.ledger.total(round_index=num_rounds - 1)
+        before = result.ledger.total(round_index=num_rounds - 2)
+        if num_rounds > _ROUNDS and num_bytes > 1.5 * before > 0:  # it also sends what is left
+            time_s, num_bytes = ends[-2] - ends[-3], before
     tokens_a_step = question.step_tokens / question.num_sites
     return RoundCost(
         time_s=time_s,

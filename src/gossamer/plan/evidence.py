@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
+from gossamer.plan.scaling import Range, token_factors
 from gossamer.utils.units import format_count
 
 _ABOUT = 1.5  # a published run with 8 workers speaks for 12
@@ -24,6 +25,7 @@ class Published:
         parameters, workers, inner_steps: P, M and H.
         increase: validation loss above data parallel's, as a share of it.
         source: arXiv identifier.
+        tokens: that it was trained on.
     """
 
     method: str
@@ -32,6 +34,16 @@ class Published:
     inner_steps: int
     increase: float
     source: str
+    tokens: float = 10e9
+
+    @property
+    def token_factors(self) -> Range:
+        """Return the factor on its tokens with which this run would reach data parallel's loss.
+
+        A plan takes over this factor and not `increase`: from 10B to 30B tokens the increases of
+        arXiv:2606.22768 fall by a quarter or more, while these factors stay within 7 %.
+        """
+        return token_factors(self.increase, self.parameters, self.tokens)
 
     def covers(self, workers: int, inner_steps: int) -> bool:
         """Return whether this run had about as many workers and inner steps, or more."""
@@ -44,10 +56,9 @@ class Published:
         return size + sum(abs(math.log(wanted / found)) for wanted, found in rest)
 
     def __str__(self) -> str:
-        size = format_count(self.parameters)
         return (
-            f"{self.increase:+.1%} ({size}, {self.workers} workers, H = {self.inner_steps}, "
-            f"arXiv:{self.source})"
+            f"{self.increase:+.1%} ({format_count(self.parameters)}, {format_count(self.tokens)} "
+            f"tokens, {self.workers} workers, H = {self.inner_steps}, arXiv:{self.source})"
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -55,6 +66,7 @@ class Published:
         return {
             "loss_increase": self.increase,
             "parameters": self.parameters,
+            "tokens": self.tokens,
             "workers": self.workers,
             "inner_steps": self.inner_steps,
             "source": f"arXiv:{self.source}",
@@ -62,11 +74,16 @@ class Published:
 
 
 def _by_loss(
-    source: str, parameters: float, workers: int, inner_steps: int, baseline: float, **found: float
+    paper: tuple[str, float, float], workers: int, inner_steps: int, baseline: float, **found: float
 ) -> list[Published]:
-    """Return entries from validation losses and data parallel's."""
+    """Return entries from validation losses and data parallel's.
+
+    Args:
+        paper: the arXiv identifier, and the parameters and tokens of its runs.
+    """
+    source, parameters, tokens = paper
     return [
-        Published(method, parameters, workers, inner_steps, loss / baseline - 1, source)
+        Published(method, parameters, workers, inner_steps, loss / baseline - 1, source, tokens)
         for method, loss in found.items()
     ]
 
@@ -76,27 +93,29 @@ def _by_perplexity(
 ) -> list[Published]:
     """Return entries of Factored Gossip DiLoCo's paper, whose loss is the log perplexity."""
     losses = {name.replace("__", "-"): math.log(value) for name, value in found.items()}
-    size = 1.5e9
-    return _by_loss("2606.22768", size, workers, inner_steps, math.log(baseline), **losses)
+    return _by_loss(_FACTORED_GOSSIP, workers, inner_steps, math.log(baseline), **losses)
 
+
+# Some of this paper's runs go on to 30B tokens, but only at 10B can all be compared.
+_FACTORED_GOSSIP = ("2606.22768", 1.5e9, 10e9)
+_GASLOC_LARGE = ("2606.11081", 551e6, 11.02e9)
+_GASLOC_SMALL = ("2606.11081", 134e6, 2.68e9)
 
 PUBLISHED: tuple[Published, ...] = (
-    # 30B tokens where they were published, else 10B.
-    *_by_perplexity(
-        8, 100, 14.85, diloco=15.52, GlobalM1LocalM2=15.60, LocalM1M2=15.83, GlobalM1=15.91
-    ),
-    *_by_perplexity(8, 100, 17.53, GlobalM1LocalM2__subset=19.15),
+    *_by_perplexity(8, 100, 17.53, diloco=18.65, GlobalM1LocalM2=18.80, LocalM1M2=19.37),
+    *_by_perplexity(8, 100, 17.53, GlobalM1=19.42, GlobalM1LocalM2__subset=19.15),
     *_by_perplexity(8, 500, 17.53, diloco=22.67),
     *_by_perplexity(8, 1000, 17.53, diloco=28.17),
     *_by_perplexity(16, 100, 17.22, diloco=19.99, LocalM1M2=22.24),
-    *_by_loss("2606.11081", 551e6, 8, 30, 2.64, diloco=2.64, gasloc=2.64),
-    *_by_loss("2606.11081", 551e6, 16, 30, 2.64, diloco=2.67, gasloc=2.72),
-    *_by_loss("2606.11081", 551e6, 16, 1, 2.64, gasloc=2.69),
-    *_by_loss("2606.11081", 134e6, 32, 30, 3.18, diloco=3.53, gasloc=3.62),
-    *_by_loss("2606.11081", 134e6, 32, 1, 3.18, gasloc=3.28),
-    Published("diloco", 2.4e9, 2, 30, -0.001, "2503.09799"),
-    Published("diloco", 2.4e9, 4, 30, 0.003, "2503.09799"),
-    Published("diloco", 2.4e9, 8, 30, 0.011, "2503.09799"),
+    *_by_loss(_GASLOC_LARGE, 8, 30, 2.64, diloco=2.64, gasloc=2.64),
+    *_by_loss(_GASLOC_LARGE, 16, 30, 2.64, diloco=2.67, gasloc=2.72),
+    *_by_loss(_GASLOC_LARGE, 16, 1, 2.64, gasloc=2.69),
+    *_by_loss(_GASLOC_SMALL, 32, 30, 3.18, diloco=3.53, gasloc=3.62),
+    *_by_loss(_GASLOC_SMALL, 32, 1, 3.18, gasloc=3.28),
+    # 20 tokens for each parameter.
+    Published("diloco", 2.4e9, 2, 30, -0.001, "2503.09799", 48e9),
+    Published("diloco", 2.4e9, 4, 30, 0.003, "2503.09799", 48e9),
+    Published("diloco", 2.4e9, 8, 30, 0.011, "2503.09799", 48e9),
 )
 """The published runs, by method."""
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.errors import ConfigError, nearest
@@ -32,7 +33,17 @@ from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
 FLOPS_PER_PARAMETER_AND_TOKEN = 6.0  # a forward and a backward pass
+_HOST = re.compile(r"[A-Za-z0-9_.-]*|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*")
 _UNITLESS_MAX = 1e6  # no GPU has so few bytes or operations per second
+
+
+def _checked_host(host: str) -> str:
+    if not _HOST.fullmatch(host):
+        raise ValueError(f"a machine's name or IP address expected, without a port; got {host!r}")
+    return host
+
+
+Host = Annotated[str, AfterValidator(_checked_host)]
 
 
 class PlannedSite(Settings):
@@ -60,6 +71,9 @@ class PlannedSite(Settings):
     )
     inbound: bool = Field(
         True, description="it accepts connections; two sites that do not exchange through a relay"
+    )
+    host: Host = Field(
+        "", description="name or address of its first machine, for the commands that start the run"
     )
 
     @model_validator(mode="after")
@@ -163,10 +177,22 @@ class Question(Settings):
         ge=0,
         description="time that a site loses in a failure, including the work that it has to repeat",
     )
-    extra_loss: float = Field(
-        0.03,
+    extra_loss: float | None = Field(
+        None,
         ge=0,
-        description="largest acceptable loss, as a share above that of data parallel training",
+        description="largest published loss of a method that may be recommended, as a share above "
+        "that of data parallel training; left out: any that more tokens make up for",
+    )
+    coordinator_host: Host = Field(
+        "",
+        description="name or address of the coordinator's machine, for the commands that start the "
+        "run; left out: the relay's site, or the first one that accepts connections",
+    )
+    port: int = Field(
+        7700,
+        ge=1,
+        le=65535 - PLANNED_SITES_MAX - 1,
+        description="the coordinator's port in these commands; sites and syncer take the next ones",
     )
 
     @property
@@ -297,6 +323,8 @@ def build_question(
     Raises `ConfigError`.
     """
     given = dict(values)
+    if "codec" in given:  # a recipe's word for it
+        given["payload_dtype"] = given.pop("codec")
     for key, example in (("parameters", "7B"), ("tokens", "140B"), ("network", "1Gbit/s")):
         if key not in given:
             option = "link" if key == "network" else key

@@ -22,9 +22,16 @@ from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.utils.seeding import stream
 from gossamer.utils.units import Count, Duration
 
-PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8"]
+PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8", "int4"]
 
-BYTES_PER_VALUE: dict[PayloadDtype, int] = {"fp64": 8, "fp32": 4, "bf16": 2, "fp16": 2, "int8": 1}
+BYTES_PER_VALUE: dict[PayloadDtype, float] = {
+    "fp64": 8,
+    "fp32": 4,
+    "bf16": 2,
+    "fp16": 2,
+    "int8": 1,
+    "int4": 0.5,
+}
 
 _SPEED_MIN = 1e-6
 _STEPS_PER_BLOCK = 64  # drawn at a time

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -234,7 +235,8 @@ class RunState:
         payload = message.payload
         is_encoded = payload.dtype is torch.uint8  # bytes of a codec are bytes
         width = 1 if is_encoded else self._bytes_per_value or payload.element_size()
-        return round(payload.numel() * self._scale) * width + 8 * len(message.note or ())
+        size = math.ceil(round(payload.numel() * self._scale) * width)
+        return size + 8 * len(message.note or ())
 
     async def thaw(self, peer_id: int) -> None:
         """Wait until a process is not frozen; only then may it handle what has arrived."""

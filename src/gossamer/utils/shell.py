@@ -30,6 +30,12 @@ def gossamer_command(*arguments: str | Path) -> str:
     return " ".join([program, *(shlex.quote(str(argument)) for argument in arguments)])
 
 
+def installed_program(name: str) -> str:
+    """Return the way to name another program of this installation, such as torchrun."""
+    script = Path(sys.executable).with_name(name)
+    return _typed(script) if script.is_file() else name
+
+
 def install_command(extra: str) -> str:
     """Return the pip command that installs what an extra of pyproject.toml asks for."""
     return f"{_typed(Path(sys.executable))} -m pip install {shlex.join(_packages(extra))}"

@@ -1,0 +1,89 @@
+"""The commands at the end of a plan start its run."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+TOY = ("plan", "--parameters", "1M", "--tokens", "600", "--inner-steps", "2", "--link", "1Gbit/s")
+TOY += ("--set", "step_tokens=100", "--set", "step_time=1s", "--method", "diloco")
+BEFORE = """
+import torch
+model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
+optimizer = torch.optim.AdamW(model.parameters())
+"""
+AFTER = """
+while not run.over:
+    optimizer.zero_grad()
+    loss = model(torch.randn(8, 4)).square().mean()
+    loss.backward()
+    optimizer.step()
+    run.step(loss, num_samples=8)
+run.finish()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("plan", "plan_network"):
+        monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
+def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path) -> None:
+    with socket.socket() as holder:
+        holder.bind(("127.0.0.1", 0))
+        port = holder.getsockname()[1]
+    sites = ("--site", "1xH100:inbound=false", "--site", "1xH100-PCIe:inbound=false")
+    out = gossamer(*TOY, *sites, "--set", f"port={port}").out
+    assert out.startswith("Recommended: diloco")
+    *_, call, _, commands = map(textwrap.dedent, out.split("\n\n"))
+    (tmp_path / "train.py").write_text(BEFORE + call + AFTER)
+    # A site of one process needs no torchrun, which would take most of this test's time.
+    lines = [
+        f"{line.split()[0]} {shlex.quote(sys.executable)} train.py &" if "SITE=" in line else line
+        for line in commands.splitlines()
+    ]
+    script = "\n".join([*lines, "wait"])
+    ended = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, timeout=240)
+    models = [path.read_bytes() for path in tmp_path.glob("runs/planned/worker-*/model/*")]
+    assert len(models) == 2 and models[0] == models[1], ended.stderr.decode()
+
+
+def test_the_coordinator_stands_at_the_relay_and_the_syncer_beside_it(gossamer: Any) -> None:
+    sites = ["--site=1xH100:inbound=false", "--site=16xH100:host=b", "--site=1xH100:host=c"]
+    asked = (*TOY, *sites, sites[0], "--relay", "2", "--start", "decoupled_diloco", "--json")
+    start = gossamer(*asked, "--inner-steps", "24", "--tokens", "4800").json["start"]
+    certs, coordinator, syncer, *workers = (c for c in start["commands"] if c[0] != "#")
+    assert certs.endswith("--workers 4 --syncers 1") and "--listen c:7700" in coordinator
+    shared = coordinator.partition("coordinator")[2].partition("--listen")[0]
+    assert syncer.startswith(f"gossamer syncer{shared}--join c:7700")
+    assert 'listen=[None, "b:7702", "c:7703", None][worker]' in start["call"]
+    assert "--nnodes 2" in workers[1] and "--nproc-per-node 8" in workers[1]
+
+
+def test_one_site_is_started_as_one_worker(gossamer: Any) -> None:
+    plan = gossamer(*TOY, "--site=1xT4", "--site=8xH100:host=b", "--json").json
+    assert plan["stays_alone"] and "gm.LocalSGD(" in plan["start"]["call"]
+    assert "--workers 1 --rounds 3 --listen b:7700" in "".join(plan["start"]["commands"])
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ("--site=1xT4:host=a:7700", "without a port"),
+        ("--start=dilco", "--start: unknown method"),
+        ("--start=ad_psgd", "start it from a recipe"),
+    ],
+)
+def test_what_cannot_be_started_is_refused(gossamer: Any, given: str, message: str) -> None:
+    outcome = gossamer(*TOY, "--site=1xT4", "--site=1xT4", given)
+    assert outcome.code == 2 and message in outcome.error_line
