@@ -114,6 +114,18 @@ def test_int4_is_planned_and_started(gossamer: Any, given: tuple[str, ...]) -> N
     assert 'codec="int4"' in plan["start"]["call"]
 
 
+def test_sparse_messages_are_planned_with_their_own_size(gossamer: Any) -> None:
+    names = ("sparseloco", "sparseloco-overlapped")
+    asked = (*ASKED, *["--site", "8xH100"] * 2, "--parameters", "150M", "--tokens", "3B")
+    plan = gossamer(*asked, "--inner-steps", "15", *(f"--method={n}" for n in names), "--json").json
+    rows = {row["method"]: row for row in plan["rows"]}
+    for name in names:  # 100 rounds, and 14 bits for one value of 32
+        assert rows[name]["num_bytes"] == pytest.approx(100 * 150e6 * 14 / 32 / 8, rel=0.05)
+    factors = by_bisection(2.70 / 2.69, 512e6, 10e9)
+    assert rows["sparseloco"]["token_factors"] == pytest.approx(factors)
+    assert plan["recommended"] == "sparseloco" and "codec" not in plan["start"]["call"]
+
+
 def test_the_time_with_a_site_that_is_left_out_is_that_of_a_run_with_it(gossamer: Any) -> None:
     links = [f"--link={rate}" for rate in ("1Gbit/s", "1Gbit/s", "1Gbit/s", "1Mbit/s")]
     asked = (*ASKED[:5], *["--site", "8xH100"] * 4, *links, "--method", "diloco")

@@ -53,7 +53,9 @@ def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path)
         for line in commands.splitlines()
     ]
     script = "\n".join([*lines, "wait"])
-    ended = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, timeout=240)
+    ended = subprocess.run(
+        ["sh", "-c", script], cwd=tmp_path, capture_output=True, timeout=240, check=False
+    )
     models = [path.read_bytes() for path in tmp_path.glob("runs/planned/worker-*/model/*")]
     assert len(models) == 2 and models[0] == models[1], ended.stderr.decode()
 
@@ -81,6 +83,7 @@ def test_one_site_is_started_as_one_worker(gossamer: Any) -> None:
     [
         ("--site=1xT4:host=a:7700", "without a port"),
         ("--start=dilco", "--start: unknown method"),
+        ("--start=sparseloco:codec=int4", "--start: "),
         ("--start=ad_psgd", "start it from a recipe"),
     ],
 )

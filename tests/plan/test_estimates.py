@@ -202,7 +202,13 @@ def test_failures_cost_their_time() -> None:
 
 def test_all_methods_that_communicate_are_planned() -> None:
     names = all_methods()
-    assert {"gasloc", "decoupled_diloco", "streaming_diloco", "GlobalM1LocalM2"} <= set(names)
+    assert {
+        "gasloc",
+        "decoupled_diloco",
+        "streaming_diloco",
+        "GlobalM1LocalM2",
+        "sparseloco",
+    } <= set(names)
     assert "factored_gossip" not in names and "storm" not in names and len(names) > 24
 
 

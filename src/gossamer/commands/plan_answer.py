@@ -6,6 +6,7 @@ import math
 
 from rich.table import Table
 
+from gossamer.methods import build_method
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
 from gossamer.plan.estimate import Alone, RunEstimate, with_codec
 from gossamer.plan.question import Question
@@ -102,16 +103,18 @@ def tables(
     remarks = [f"{len(choices) - len(shown)} more with --all."] if shown != choices else []
     if any(row[2] == "?" for row in rows):
         remarks.append("?: no loss is published for so many sites and inner steps.")
-    found_tables = [_table(headings, rows, remarks)]
+    found_tables = [_table(headings, rows, remarks, drop=(2, 1, 3))]
     if show_all:
         headings = ["", "utilisation", "sent by\na site", "memory\nof a site", "loss from\narXiv"]
         rows = [_traffic_cells(e, sites) for e in choices if isinstance(e, RunEstimate)]
-        found_tables.append(_table(headings, rows, []))
+        found_tables.append(_table(headings, rows, [], drop=(4, 1)))
     return found_tables
 
 
-def _table(headings: list[str], rows: list[list[str]], remarks: list[str]) -> Table:
-    table = plain_table(None, headings, rows, remarks=remarks)
+def _table(
+    headings: list[str], rows: list[list[str]], remarks: list[str], drop: tuple[int, ...]
+) -> Table:
+    table = plain_table(None, headings, rows, remarks=remarks, drop=drop)
     table.padding = (0, 0, 0, 1)
     table.columns[0].max_width = _NAME_WIDTH
     table.columns[0].overflow = "fold"
@@ -188,7 +191,8 @@ def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[s
             f"At worst, if its loss is still {increase:.1%} higher at your size and tokens, {need}"
             f"{'; then one site alone can be sooner' if is_beaten else ''}."
         )
-    if (dtype := with_codec(best.method, question)[1].payload_dtype) in ("int8", "int4"):
+    name, asked = with_codec(best.method, question)
+    if (dtype := asked.payload_dtype) in ("int8", "int4") and build_method(name, {}).sends:
         lines.append(f"What {dtype} adds to the loss is not counted: test it on a small model.")
     return lines
 

@@ -151,7 +151,11 @@ def with_codec(method: str, question: Question) -> tuple[str, Question]:
     Raises `ConfigError`.
     """
     name, has_codec, codec = method.partition(_CODEC)
-    return name, question.changed({"payload_dtype": codec}) if has_codec else question
+    if not has_codec:
+        return name, question
+    question = question.changed({"payload_dtype": codec})
+    build_method(name, {"codec": codec})  # refuses a method that would ignore it
+    return name, question
 
 
 def planned_settings(question: Question, name: str) -> dict[str, Any]:

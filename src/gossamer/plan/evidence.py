@@ -112,6 +112,7 @@ PUBLISHED: tuple[Published, ...] = (
     *_by_loss(_GASLOC_LARGE, 16, 1, 2.64, gasloc=2.69),
     *_by_loss(_GASLOC_SMALL, 32, 30, 3.18, diloco=3.53, gasloc=3.62),
     *_by_loss(_GASLOC_SMALL, 32, 1, 3.18, gasloc=3.28),
+    *_by_loss(("2508.15706", 512e6, 10e9), 8, 15, 2.69, sparseloco=2.70),  # k = 128
     # 20 tokens for each parameter.
     Published("diloco", 2.4e9, 2, 30, -0.001, "2503.09799", 48e9),
     Published("diloco", 2.4e9, 4, 30, 0.003, "2503.09799", 48e9),

@@ -183,10 +183,7 @@ def _call(
         "# at the end: run.finish()",
     ]
     if values.get("mix2_subset"):
-        lines += [
-            "# mix2_subset names parts of your model; if they have other names, give",
-            "# these here, and as mix2_subset=A+B in the coordinator's --method",
-        ]
+        lines.append("# mix2_subset needs a decoder with a numbered list of layers")
     return "\n".join(lines)
 
 
