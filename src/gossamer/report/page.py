@@ -199,18 +199,19 @@ class Page:
         return f"{record.label}: " if len(self.records) > 1 else ""
 
 
-def _interest(record: Record) -> tuple[bool, bool, float]:
+def _interest(record: Record) -> tuple[bool, bool, int, float]:
     """Return a key by which the run is greatest whose timeline shows most.
 
-    That is one which has lost a worker, and else the one whose time is most evenly divided among
-    activities. A run that only trains, or only waits, is one colour.
+    That is one which has lost a worker, and else the one with most visible activities, and with its
+    time most evenly divided among them. A run that only trains, or only waits, is one colour.
     """
     lengths: dict[str, float] = defaultdict(float)
     for span in record.spans():
         lengths[span.activity] += span.end_s - span.start_s
     total = sum(lengths.values()) or 1.0
     evenness = 1 - sum((length / total) ** 2 for length in lengths.values())
-    return DEAD in lengths, record.row["workers"] > 1, evenness
+    num_visible = sum(length > 0.02 * total for length in lengths.values())
+    return DEAD in lengths, record.row["workers"] > 1, num_visible, evenness
 
 
 def _line(event: Mapping[str, Any]) -> str:

@@ -12,7 +12,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
@@ -117,6 +117,7 @@ class Curve:
     columns: Columns
     look: Look
     has_failed: bool = False
+    is_finished: bool = True
     is_alone: bool = False
     target: float | None = None
 
@@ -148,6 +149,7 @@ def loss_curves(records: Sequence[Record], loss: Loss, axis: Axis) -> dict[str, 
             _mean_and_range([record.points(loss) for record in groups[name]], axis),
             look,
             has_failed=any(row.get("failure") for row in rows),
+            is_finished=all(record.state == "finished" for record in groups[name]),
             is_alone=bool(rows[0].get("is_alone")),
             target=fmean(targets) if targets and loss == "eval_loss" else None,
         )
@@ -237,14 +239,16 @@ def _side_by_side(curves: Sequence[Curve]) -> list[Curve]:
     """Return the curves without those that begin at 3 times the others' range, or end at 10 times.
 
     Data parallel takes and sends a hundred times what the others do: it would squeeze their curves.
+    The shorter half of the finished runs stays, however short one is that has only begun.
     """
     near: list[Curve] = []
-    reach = 0.0
+    ends = [curve.end[0] for curve in curves if curve.is_finished and curve.end[0]]
+    reach = median_low(ends) if ends else 0.0
     for curve in sorted(curves, key=lambda curve: curve.end[0]):
         is_far = curve.columns["x"][0] > 3 * reach or curve.end[0] > 10 * reach
         if not (reach and is_far) or curve.is_alone:
             near.append(curve)
-            reach = curve.end[0]
+            reach = max(reach, curve.end[0])
     return near
 
 

@@ -38,12 +38,23 @@ def swept_settings(records: Sequence[Record]) -> list[Swept]:
         if all(record.state == "finished" for record in group)
     ]
     keys = differing_settings([record for record, _ in runs])
-    found = (_swept(key, runs, list(keys)) for key in keys if key not in ("method.name", "seed"))
+    found = (
+        _swept(key, runs, list(keys)) or _swept(key, runs, None)
+        for key in keys
+        if key not in ("method.name", "seed")
+    )
     return [swept for swept in found if swept is not None]
 
 
-def _swept(key: str, runs: Sequence[tuple[Record, Row]], differing: Sequence[str]) -> Swept | None:
-    """Return the results against one setting; None where no two runs differ in that alone."""
+def _swept(
+    key: str, runs: Sequence[tuple[Record, Row]], differing: Sequence[str] | None
+) -> Swept | None:
+    """Return the results against one setting; None where no two runs differ in that alone.
+
+    Args:
+        differing: the settings that are not the same in all runs. None: runs are alike if their
+            labels are, up to this setting. What follows in a label was tuned for each value.
+    """
     # Other inner steps bring other rounds with them.
     follows = ("seed", key, *(["train.rounds"] if key == "method.inner_steps" else []))
     written = re.compile(rf" {re.escape(key.rpartition('.')[2])}=(\S+)")
@@ -53,8 +64,13 @@ def _swept(key: str, runs: Sequence[tuple[Record, Row]], differing: Sequence[str
         if (value := record.settings.get(key)) is None:
             continue
         match = written.search(row["label"])
-        others = str([record.settings.get(other) for other in differing if other not in follows])
-        name = written.sub("", row["label"]) if match else str(row["method"])
+        if differing is not None:
+            others = str([record.settings.get(k) for k in differing if k not in follows])
+            name = written.sub("", row["label"]) if match else printable(str(row["method"]))
+        elif match:
+            others = name = row["label"][: match.start()]
+        else:
+            continue
         names.setdefault(others, row["label"] if name in names.values() else name)
         alike.setdefault(others, {})[match[1] if match else printable(str(value))] = value, row
     series = {names[others]: found for others, found in alike.items() if len(found) > 1}
