@@ -59,7 +59,7 @@ def test_a_run_has_one_colour_everywhere_and_is_named_where_it_is_outside_the_ax
             f"{Color.parse(colour).downgrade(ColorSystem.EIGHT_BIT).number}m⣿\x1b[0m {name}" in text
         )
     for output in (page, svg, text):
-        assert "slow: 2.10 at 1 hours, outside the axes" in output
+        assert "slow: 2.10 at 1 hour, outside the axes" in output
 
 
 def test_the_first_drop_and_a_diverged_run_leave_the_height_to_the_tail() -> None:

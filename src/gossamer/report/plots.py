@@ -193,7 +193,8 @@ class View(NamedTuple):
             if not (x <= self.right and self.bottom <= loss <= self.top):
                 unit = unit_for(axis.units, [x])
                 shown = f"{loss:.2f}" if 0.1 <= abs(loss) < 1e4 else f"{loss:.2g}"
-                position = f"{float(f'{x / unit.size:.3g}'):,g} {unit.name.strip(' ()')}".strip()
+                rounded, units = float(f"{x / unit.size:.3g}"), unit.name.strip(" ()")
+                position = f"{rounded:,g} {units.removesuffix('s' * (rounded == 1))}".strip()
                 lines[name] = f"{name}: {shown} at {position}, outside the axes"
         return lines
 
