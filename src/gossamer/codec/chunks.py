@@ -147,14 +147,16 @@ class ChunkFormat:
         indices = torch.empty(self.num_entries, dtype=torch.int16, device=vector.device)
         numbers = torch.empty(self.num_entries, dtype=self._dtype, device=vector.device)
         for block in self._blocks:
-            parts = gathered(vector[block.values]).split([band.numel for band in block.bands])
+            parts = torch.split(
+                gathered(vector[block.values]), [band.numel for band in block.bands]
+            )
             found = [_largest(*pair) for pair in zip(parts, block.bands, strict=True)]
             indices[block.entries] = torch.cat([index for index, _ in found])
             numbers[block.entries] = torch.cat([values for _, values in found])
             beat()
         sections = [(indices & 255).to(torch.uint8), _packed((indices >> 8).to(torch.uint8), 4)]
         if self._quantizes:
-            tables, codes = zip(*map(_quantized, numbers.split(self._counts)), strict=True)
+            tables, codes = zip(*map(_quantized, torch.split(numbers, self._counts)), strict=True)
             numbers = torch.cat(tables)
             sections.append(_packed(torch.cat(codes), 2))
         if not is_finite(numbers):
@@ -196,7 +198,7 @@ class ChunkFormat:
         for block in self._blocks:
             chunks = _chunks_of(block.bands, payload.device)
             with _edited(vector, block) as part:
-                part[message.positions(block, chunks)] -= message.values(block, chunks)
+                part.index_add_(0, message.positions(block, chunks), -message.values(block, chunks))
 
     def subtract_mean(
         self,
@@ -227,19 +229,21 @@ class ChunkFormat:
                     messages, held, weights, factors, strict=True
                 ):
                     positions = message.positions(block, chunks)
-                    total[positions] += message.values(block, chunks) * (weight * factor)
-                    senders[positions] += (has * weight)[chunks.tensor]
+                    total.index_add_(
+                        0, positions, message.values(block, chunks) * (weight * factor)
+                    )
+                    senders.index_add_(0, positions, (has * weight).index_select(0, chunks.tensor))
                 part.sub_(total.div_(senders.clamp_min_(1) if over_senders else sum(weights)))
 
     def _held_tensors(self, message: _Message) -> Tensor:
         """Return 1 for each tensor with an entry that is not 0, and 0 for the others."""
         if self._quantizes:
             return (message.numbers != 0).view(-1, _LEVELS).any(1).to(self._dtype)
-        parts = message.numbers.split(self._counts)
+        parts = torch.split(message.numbers, self._counts)
         return torch.stack([part.any() for part in parts]).to(self._dtype)
 
     def _opened(self, payload: Tensor) -> _Message:
-        numbers, low, high, codes = payload.split(self._sections)
+        numbers, low, high, codes = torch.split(payload, self._sections)
         return _Message(from_bytes(numbers, self._dtype), low, high, codes)
 
 
@@ -258,13 +262,15 @@ class _Message(NamedTuple):
     def positions(self, block: _Block, chunks: _Chunks) -> Tensor:
         """Return the position of each entry in its block."""
         indices = self.indices(block)
-        return chunks.origin + indices + indices // chunks.width * chunks.gap
+        rows = indices.div(chunks.width, rounding_mode="trunc")
+        return rows.mul_(chunks.gap).add_(indices).add_(chunks.origin)
 
     def values(self, block: _Block, chunks: _Chunks) -> Tensor:
         """Return the value of each entry of a block."""
         if not self.codes.numel():
             return self.numbers[block.entries]
-        return self.numbers[chunks.tensor * _LEVELS + _unpacked(self.codes, 2, block.entries)]
+        codes = _unpacked(self.codes, 2, block.entries)
+        return self.numbers.index_select(0, chunks.tensor * _LEVELS + codes)
 
 
 def _band_of(number: int, slot: Slot, top_k: int) -> _Band:
