@@ -151,7 +151,8 @@ def test_work_done_equals_time_weighted_by_speed(
         ({"step_tim": 1}, "unknown setting 'step_tim'; did you mean 'step_time'?"),
         (
             {"payload_dtype": "fp8"},
-            "payload_dtype: input should be 'fp64', 'fp32', 'bf16', 'fp16' or 'int8'; got 'fp8'",
+            "payload_dtype: input should be 'fp64', 'fp32', 'bf16', "
+            "'fp16', 'int8' or 'int4'; got 'fp8'",
         ),
     ],
 )

@@ -65,7 +65,7 @@ def _span(low: str, high: str, between: str = " to ") -> str:
 
 
 def _factors(factors: Range, between: str = " to ") -> str:
-    return _span(*(f"{factor:.2f}" for factor in factors), between)
+    return _span(f"{factors.low:.2f}", f"{factors.high:.2f}", between)
 
 
 def _durations(times: Range, between: str = " to ") -> str:
@@ -93,7 +93,8 @@ def tables(
         time_s = found.time_s if isinstance(found, Alone) else found.equal_loss_time_s(sites)
         return found is not chosen, not found.fits, time_s, found.time_s
 
-    choices = sorted([*estimates, *([single] if single is not None else [])], key=rank)
+    choices: list[RunEstimate | Alone] = [*estimates, *([single] if single is not None else [])]
+    choices.sort(key=rank)
     shown = choices if show_all else choices[:_BEST_ROWS]
     headings = ["", f"time for\n{format_count(question.tokens)}", "extra\nloss", "tokens\nneeded"]
     headings += ["time to\nequal loss", "money,\nat most"]
@@ -259,6 +260,7 @@ def _changed(question: Question, change: Change) -> str:
 
 
 def assumptions(question: Question, *, has_distance: bool) -> str:
+    """Return the note on the values that the plan assumes."""
     shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
     speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak"
     if question.step_time is not None:
