@@ -15,7 +15,7 @@ FASHION := /usr/share/datasets/fashion-mnist
 .NOTPARALLEL:
 
 help:
-	@echo 'make demo         train on the shipped text with five methods and compare them'
+	@echo 'make demo         compare four methods with one worker alone on the shipped text'
 	@echo 'make test         the whole test suite'
 	@echo 'make quick        the tests that start no processes'
 	@echo 'make lint         ruff and mypy'

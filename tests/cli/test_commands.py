@@ -17,12 +17,10 @@ import pytest
 
 import gossamer as package
 from gossamer import cli
-from gossamer.commands.compare import DEMO_METHODS
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.errors import Interrupted as GossamerInterrupted
-from gossamer.methods import FactoredGossip
-from gossamer.recipe.loading import Recipe, load_recipe, variant
-from gossamer.recipe.validation import prepare
+from gossamer.experiments.demo import demo_runs
+from gossamer.recipe.loading import Recipe, load_recipe
 from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.sim.listener import StopFlag
 from gossamer.utils.checkpoint_folders import seal
@@ -275,43 +273,53 @@ def test_plan_time_trains_nothing(gossamer: Gossamer, folder: Path, simulation: 
     assert "left out" not in nowhere.err and "worker 77" in nowhere.error_line
 
 
-def test_the_demo_compares_the_five_methods(
+def test_the_demo_compares_four_methods_with_one_worker_alone(
     gossamer: Gossamer, folder: Path, simulation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossamer.commands.compare.usable_cores", lambda: 1)  # no other processes
-    outcome = gossamer("demo", "--set", "task.eval_sequences=4", "--set", "train.rounds=1")
+    changes = ("train.rounds=2", "train.learning_rate=0.02", "method.outer_momentum=0.5")
+    outcome = gossamer("demo", *(f"--set={change}" for change in changes))
     assert outcome.code == 0
-    assert len(simulation.calls) == 5
     rows = read_json_object(folder / "runs" / "demo-1" / "comparison.json")["rows"]
     assert [row["label"] for row in rows] == [
-        "data_parallel",
+        "alone",
         "diloco",
-        "GlobalM1",
         "GlobalM1LocalM2",
-        "GlobalM1LocalM2-subset",
+        "gasloc",
+        "decoupled_diloco",
     ]
-    timing = simulation.calls[0]["timing"]
-    assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "fp32", 4.71)
-    assert {call["workers"] for call in simulation.calls} == {8}
-    assert len({call["training"].learning_rate for call in simulation.calls}) == 1
-    assert all(call["measure"].every == 1 for call in simulation.calls)
-    assert "After 2.0 h all that were measured have an eval loss of 3." in outcome.out
-    assert outcome.err.startswith("loading torch, then training with 5 methods")
+    calls = simulation.calls
+    timing = calls[1]["timing"]
+    assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "bf16", 4.71)
+    assert [(c["workers"], c["rounds"], c["batched"]) for c in calls] == (
+        [(1, 5, False)] + [(8, 2, True)] * 4
+    )
+    assert {call["training"].learning_rate for call in calls} == {0.02}
+    assert {call["method"].outer_momentum for call in calls[1:]} == {0.5}
+    assert all(call["measure"].every == 1 for call in calls)
+    assert "reaches the final loss of one worker alone" in " ".join(outcome.out.split())
+    assert outcome.err.startswith("loading torch, then training one worker alone")
     for hint in ("runs/demo-1", "gossamer report", "gossamer train shakespeare"):
         assert hint in outcome.err
 
 
-def demo_recipe() -> Recipe:
-    with resources.as_file(resources.files("gossamer") / "data" / "demo.toml") as path:
-        return load_recipe(path, ["run.numerics=none"])
+def demo_recipe(name: str, *changes: str) -> Recipe:
+    with resources.as_file(resources.files("gossamer") / "data" / f"{name}.toml") as path:
+        return load_recipe(path, changes)
 
 
-def test_the_demo_compares_where_averages_can_hide_behind_training() -> None:
+@pytest.mark.parametrize("change", ["run.numerics=none", "train.optimizer=muon"])
+def test_the_demo_does_not_batch_what_cannot_be_batched(change: str) -> None:
+    base = demo_recipe("demo", change)
+    assert not any(run.recipe(base).run.batched for run in demo_runs(base, [change]))
+
+
+def test_the_short_demo_compares_where_averages_can_hide_behind_training() -> None:
     """Its schedule does not end with the run: no loss at equal time depends on what is to come.
 
     When GlobalM1 has done its rounds, the others are at the end of one, or nearly so.
     """
-    base = demo_recipe()
+    base = demo_recipe("demo-short")
     timing, rounds = base.timing, base.train.rounds
     assert base.train.schedule == "constant"
     assert timing.parameters is not None
@@ -322,17 +330,6 @@ def test_the_demo_compares_where_averages_can_hide_behind_training() -> None:
     for blocking in (all_reduce, pair, 0.35 * pair):
         done = rounds * training / (training + blocking)
         assert done % 1 < 0.25
-
-
-def test_the_subset_of_the_demo_is_a_third_of_its_model() -> None:
-    """The paper's own list, 43 % of its model, would be nearly all of so small a one."""
-    base = demo_recipe()
-    prepared = prepare(variant(base, DEMO_METHODS["GlobalM1LocalM2-subset"]))
-    method = prepared.recipe.method
-    assert isinstance(method, FactoredGossip)
-    slices = prepared.layout.select(method.mix2_subset or ())
-    share = sum(piece.stop - piece.start for piece in slices) / prepared.layout.numel
-    assert 0.3 < share < 0.4
 
 
 def test_methods_shows_every_hyperparameter(gossamer: Gossamer) -> None:
@@ -582,7 +579,7 @@ def test_a_program_without_stdout_and_stderr_runs_all_the_same(folder: Path) -> 
         (["trian"], "Did you mean 'train'"),
         (["report"], "Missing argument 'RUN...' (see: gossamer report --help)"),
         (["train"], "gossamer recipes lists the shipped ones"),
-        (["train", "missing"], "shipped recipes: chat, cluster, demo, digits"),
+        (["train", "missing"], "shipped recipes: chat, cluster, demo, demo-short, digits"),
         (["report", "."], "it has no config.toml; give one of the runs in it: o"),
         (["train", "o"], "'o' is a folder; give a TOML file, such as 'o/config.toml'"),
         (["status", "missing"], "no folder 'missing'; give the folder of a run, or the HOST:PORT"),

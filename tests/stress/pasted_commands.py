@@ -150,12 +150,12 @@ SCENES = {
         report runs/demo-1
         report runs/demo-1 --pdf demo.pdf
         sample runs/demo-1/diloco
-        sample runs/demo-1/GlobalM1 --prompt "KING HENRY. " --length 300 --temperature 0.6
-        sensitivity runs/demo-1/GlobalM1
-        sensitivity demo --set method.name=GlobalM1 --rounds 3 --out subset.toml
+        sample runs/demo-1/gasloc --prompt "KING HENRY. " --length 300 --temperature 0.6
+        sensitivity runs/demo-1/GlobalM1LocalM2
+        sensitivity demo-short --set method.name=GlobalM1 --rounds 3 --out subset.toml
         demo --set network.bandwidth=1Gbit/s --out runs/fast-links
         compare demo --method diloco --method GlobalM1
-        compare demo --method factored_gossip:mix2=pair,mix2_subset=embedding+head
+        compare demo-short --method factored_gossip:mix2=pair,mix2_subset=embedding+head
         plan time demo --set network.bandwidth=1Gbit/s --method diloco
     """,
     "train": """

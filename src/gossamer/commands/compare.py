@@ -34,16 +34,6 @@ if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
     from gossamer.report.comparison import ComparedRun, Comparison, Tuning
 
-# Label, and how the method is written. The paper's subset (embedding, head, two layers) is 43 % of
-# its 16 layers and nearly all of the demo's two; their first one is 35 % here.
-DEMO_METHODS = {
-    "data_parallel": "data_parallel",
-    "diloco": "diloco",
-    "GlobalM1": "GlobalM1",
-    "GlobalM1LocalM2": "GlobalM1LocalM2",
-    "GlobalM1LocalM2-subset": "GlobalM1LocalM2-subset:mix2_subset=layers.0",
-}
-
 # There is nothing to save; and a plan is a simulation, whatever runtime the recipe is for.
 UNTRAINED = ('run.numerics="none"', "run.batched=false", "run.checkpoint_every=0", "run.world=sim")
 
@@ -151,7 +141,7 @@ def compare(
 
         gossamer compare digits --tune train.learning_rate=1e-3..1e-1 --seeds 5
 
-        gossamer compare demo --method factored_gossip:mix2=pair,mix2_subset=embedding+head
+        gossamer compare demo-short --method factored_gossip:mix2=pair,mix2_subset=embedding+head
 
         gossamer compare --resume runs/compare-1
     """
@@ -333,10 +323,11 @@ def _suitable(base: Recipe) -> list[str]:
 
 
 def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = False) -> None:
-    """Compare five methods on the included text; takes about four minutes.
+    """Compare four methods with one worker alone on the included text; takes about five minutes.
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
-    model of 1.5 billion parameters on links of 350 Mbit/s.
+    model of 1.5 billion parameters on links of 2 Gbit/s. The worker alone takes 2.5 times as many
+    steps, and the table shows how soon each method reaches its final loss.
 
     Examples:
 
@@ -344,14 +335,14 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
 
         gossamer demo --set network.bandwidth=1Gbit/s --out runs/fast-links
     """
-    count = len(DEMO_METHODS)
-    print_note(f"loading torch, then training with {count} methods: a few minutes")
-    from gossamer.recipe.loading import load_recipe  # and torch with it, which alone takes seconds
-    from gossamer.report.comparison import ComparedRun, Comparison
+    print_note("loading torch, then training one worker alone and four methods: a few minutes")
+    from gossamer.experiments.demo import demo_runs  # and torch with it, which alone takes seconds
+    from gossamer.recipe.loading import load_recipe
+    from gossamer.report.comparison import Comparison
 
     with resources.as_file(resources.files("gossamer") / "data" / "demo.toml") as path:
         base = load_recipe(path, changes or [])
-    entries = [ComparedRun(label, label, written) for label, written in DEMO_METHODS.items()]
+    entries = demo_runs(base, changes or [])
     check_all(base, entries)
     comparison = Comparison.create(out, base, entries, stem="demo")
     run_comparison(comparison, jobs=usable_cores(), json=json)  # each takes one thread

@@ -52,7 +52,7 @@ def sample(
 
         gossamer sample runs/demo-1/diloco
 
-        gossamer sample runs/demo-1/GlobalM1 --prompt "KING HENRY. " --length 300 --temperature 0.6
+        gossamer sample runs/demo-1/gasloc --prompt "KING HENRY. " --length 300 --temperature 0.6
     """
     from gossamer.tasks.data.chat import ChatTemplate
     from gossamer.training.generate import stream
@@ -119,9 +119,9 @@ def sensitivity(
 
     Examples:
 
-        gossamer sensitivity runs/demo-1/GlobalM1
+        gossamer sensitivity runs/demo-1/GlobalM1LocalM2
 
-        gossamer sensitivity demo --set method.name=GlobalM1 --rounds 3 --out subset.toml
+        gossamer sensitivity demo-short --set method.name=GlobalM1 --rounds 3 --out subset.toml
     """
     from gossamer.measure.sensitivity import propose_subset, recipe_fragment
     from gossamer.utils.files import write_atomically

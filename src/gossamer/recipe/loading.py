@@ -178,7 +178,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
 def shipped_recipes() -> dict[str, Path]:
     """Return the files of the recipes that are part of the package, by name."""
     folder = Path(str(resources.files("gossamer"))) / "data"
-    return {path.stem: path for path in sorted(folder.glob("*.toml"))}
+    return {path.stem: path for path in sorted(folder.glob("*.toml"), key=lambda p: p.stem)}
 
 
 def find_recipe(path: Path) -> Path:
