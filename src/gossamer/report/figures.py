@@ -189,7 +189,9 @@ def _draw_losses(
 
 def _draw_targets(plot: Figure, targets: Sequence[float], side: Literal["left", "right"]) -> None:
     """Draw the final loss of one worker alone as a line with its name."""
-    from bokeh.models import Label, Node, Span
+    from bokeh.models import Node
+    from bokeh.models.annotations.geometry import Span
+    from bokeh.models.annotations.labels import Label
 
     for target in targets:
         plot.add_layout(Span(location=target, line_color=INK, line_dash="dotted", line_width=2))
@@ -238,7 +240,7 @@ def _sweep_plot(
 
         plot = _figure(y_axis_label=label, x_range=(-0.4, len(swept.values) - 0.6))
         plot.xaxis.axis_label = PlainText(text=swept.key)
-        plot.xaxis.ticker = plot.xgrid.ticker = list(range(len(swept.values)))
+        plot.xaxis.ticker = list(range(len(swept.values)))
         plot.xaxis.major_label_overrides = {
             place: PlainText(text=value) for place, value in enumerate(swept.values)
         }
