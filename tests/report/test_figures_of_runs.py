@@ -22,7 +22,7 @@ from gossamer.report.records import Record
 from gossamer.report.run_folder import RunFolder
 from gossamer.report.swept import swept_settings
 from gossamer.report.terminal_plot import terminal_plot
-from gossamer.report.time_left import Pace
+from gossamer.report.time_left import RoundTimer
 
 FALLING = [2 + 4 / number for number in range(1, 41)]  # from 6 to 2.1
 
@@ -125,12 +125,12 @@ def test_the_time_left_follows_from_the_pace_of_the_rounds() -> None:
     def running(done: int, **row: Any) -> Record:
         return replace(run("a", FALLING[:done], 60, {"train.rounds": 40}, **row), state="running")
 
-    pace = Pace()
+    pace = RoundTimer()
     seen = [(3, 0.0), (4, 1.0), (4, 3.0), (6, 11.0), (6, 13.0)]  # a round in 5 s, not virtual 60 s
     found = [pace.progress(running(done), now_s) for done, now_s in seen]
     assert found == [(3, 40, None), (4, 40, None), (4, 40, None), (6, 40, 170), (6, 40, 168)]
     assert pace.progress(run("a"), 14.0) is None
-    assert Pace().progress(running(10, world="cluster"), 0.0) == (10, 40, 30 * 60)
+    assert RoundTimer().progress(running(10, world="cluster"), 0.0) == (10, 40, 30 * 60)
 
 
 def test_a_live_page_has_the_round_of_how_many(folder: Path) -> None:

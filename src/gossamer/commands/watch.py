@@ -73,10 +73,10 @@ def watch(
 def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], Page]:
     """Return a function that makes the current page of runs in folders, or at an address."""
     from gossamer.report.page import Page
-    from gossamer.report.time_left import Pace
+    from gossamer.report.time_left import RoundTimer
 
     read = _reader(runs, certs, proxy)
-    pace = Pace()
+    pace = RoundTimer()
     one_at_a_time = threading.Lock()
 
     def newest() -> Page:

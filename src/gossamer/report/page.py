@@ -35,7 +35,7 @@ from gossamer.report.records import (
 )
 from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
-from gossamer.report.time_left import Progress
+from gossamer.report.time_left import RunStanding
 from gossamer.utils.files import to_json
 from gossamer.utils.shell import needs_extra, printable
 from gossamer.utils.units import format_duration
@@ -58,7 +58,7 @@ class Page:
     title: str
     records: Sequence[Record]
     live: bool = False
-    progress: Mapping[str, Progress] = field(default_factory=dict)
+    progress: Mapping[str, RunStanding] = field(default_factory=dict)
 
     @cached_property
     def _looks(self) -> dict[str, Look]:

@@ -176,7 +176,7 @@ def _mean_and_range(runs: Sequence[Sequence[Point]], axis: Axis) -> Columns:
     }
 
 
-class View(NamedTuple):
+class Edges(NamedTuple):
     """The edges of a plot of losses."""
 
     left: float
@@ -204,8 +204,8 @@ class View(NamedTuple):
         return "left" if min(arrivals, default=self.right) > 0.4 * self.right else "right"
 
 
-def main_view(curves: Iterable[Curve], skipped: float = _FIRST_DROP) -> View:
-    """Return the part in which the curves can be told apart. See `View.outside` for the others.
+def main_view(curves: Iterable[Curve], skipped: float = _FIRST_DROP) -> Edges:
+    """Return the part in which the curves can be told apart. See `Edges.outside` for the others.
 
     A run that has failed does not count, nor does one that is far longer than the others.
 
@@ -216,7 +216,7 @@ def main_view(curves: Iterable[Curve], skipped: float = _FIRST_DROP) -> View:
     return whole_view(_side_by_side([c for c in drawn if not c.has_failed] or drawn), skipped)
 
 
-def whole_view(curves: Iterable[Curve], skipped: float = 0.0) -> View:
+def whole_view(curves: Iterable[Curve], skipped: float = 0.0) -> Edges:
     """Return the part that has all curves and their targets, without their `skipped` starts."""
     xs, losses = [], []
     for curve in filter(None, curves):
@@ -231,9 +231,9 @@ def whole_view(curves: Iterable[Curve], skipped: float = 0.0) -> View:
     left, right = max(0.0, left - room), right + room
     if low > 0 and high > _LOGARITHMIC * low:
         factor = (high / low) ** 0.05
-        return View(left, right, low / factor**2, high * factor, is_logarithmic=True)
+        return Edges(left, right, low / factor**2, high * factor, is_logarithmic=True)
     room = 0.05 * ((high - low) or abs(high) or 1.0)
-    return View(left, right, low - 1.6 * room, high + room)  # a target's name is below its line
+    return Edges(left, right, low - 1.6 * room, high + room)  # a target's name is below its line
 
 
 def _side_by_side(curves: Sequence[Curve]) -> list[Curve]:

@@ -13,8 +13,8 @@ from gossamer.report.plots import (
     OVER_TIME,
     TARGET,
     Curve,
+    Edges,
     Points,
-    View,
     looks,
     main_view,
     targets_of,
@@ -70,7 +70,7 @@ def draw_lines(
     ticks: Mapping[float, str] | None = None,
     colours: Mapping[str, str] | None = None,
     levels: Container[str] = (),
-    view: View | None = None,
+    view: Edges | None = None,
 ) -> str:
     """Return the lines as text of at most `width` columns, with their names below.
 

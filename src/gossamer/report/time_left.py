@@ -11,7 +11,7 @@ from gossamer.utils.units import format_duration
 _ROUNDS_TIMED = 20  # the newest ones: a run's pace changes when workers come and go
 
 
-class Progress(NamedTuple):
+class RunStanding(NamedTuple):
     """How far a run is; `left_s` is None while its pace is not known."""
 
     done: int
@@ -23,7 +23,7 @@ class Progress(NamedTuple):
         return f"round {self.done:,} of {self.rounds:,}; time left: {left}"
 
 
-class Pace:
+class RoundTimer:
     """Estimates the time that runs still take, from when their rounds have ended.
 
     A simulation records only virtual time, so its rounds are timed here, as they are seen to end.
@@ -32,7 +32,7 @@ class Pace:
     def __init__(self) -> None:
         self._seen: dict[Path, list[tuple[int, float]]] = {}  # a round, and when it was first seen
 
-    def progress(self, record: Record, now_s: float) -> Progress | None:
+    def progress(self, record: Record, now_s: float) -> RunStanding | None:
         """Return how far a run is; None where it is not running, or has no set number of rounds.
 
         Args:
@@ -51,7 +51,7 @@ class Pace:
             ends = [(event["round"], event["time_s"]) for event in record.of("round")]
         ends = ends[-_ROUNDS_TIMED:]
         if len(ends) < 2 or ends[-1][0] <= ends[0][0] or ends[-1][1] <= ends[0][1]:
-            return Progress(done, rounds, None)
+            return RunStanding(done, rounds, None)
         round_s = (ends[-1][1] - ends[0][1]) / (ends[-1][0] - ends[0][0])
         into_round_s = min(now_s - seen[-1][1], round_s)
-        return Progress(done, rounds, max(0.0, (rounds - done) * round_s - into_round_s))
+        return RunStanding(done, rounds, max(0.0, (rounds - done) * round_s - into_round_s))
