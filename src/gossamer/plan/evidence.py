@@ -41,7 +41,7 @@ class Published:
         """Return the factor on its tokens with which this run would reach data parallel's loss.
 
         A plan takes over this factor and not `increase`: from 10B to 30B tokens the increases of
-        arXiv:2606.22768 fall by a quarter or more, while these factors stay within 7 %.
+        arXiv:2606.22768 fall by about a quarter, while these factors stay within 10 %.
         """
         return token_factors(self.increase, self.parameters, self.tokens)
 
