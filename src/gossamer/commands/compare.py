@@ -145,15 +145,7 @@ def compare(
 
         gossamer compare --resume runs/compare-1
     """
-    from gossamer.recipe.loading import load_recipe
-    from gossamer.report.comparison import (
-        ALONE,
-        Comparison,
-        Tuning,
-        entries_of,
-        key_of,
-        lacking_keys,
-    )
+    from gossamer.report.comparison import ALONE, Comparison, Tuning, entries_of, key_of
 
     alone = alone or alone_rounds is not None
     if resume is not None:
@@ -180,12 +172,8 @@ def compare(
         "compare: runs",
         "give fewer --method, values of --sweep, --seeds or --tries, as they multiply",
     )
-    base = load_recipe(recipe, changes or [])
-    if (jobs > 1 or on == "ray") and base.run.threads is None:  # the same bits wherever they run
-        base = base.model_copy(update={"run": base.run.model_copy(update={"threads": 1})})
-    lacking = lacking_keys(base, written, keys)
-    if alone_rounds is not None and "train.rounds" in keys:
-        lacking[ALONE].append("train.rounds")
+    base = _common_recipe(recipe, changes or [], in_processes=jobs > 1 or on == "ray")
+    lacking = _lacking(base, written, keys, has_alone_rounds=alone_rounds is not None)
     entries = entries_of(
         written,
         own=base.method.name,
@@ -201,6 +189,27 @@ def compare(
         _tell_of_measurements(base)
     comparison = Comparison.create(out, base, entries, tuning=tuning)
     run_comparison(comparison, jobs=jobs, on=on, json=json)
+
+
+def _common_recipe(path: Path, changes: Sequence[str], *, in_processes: bool) -> Recipe:
+    from gossamer.recipe.loading import load_recipe
+
+    base = load_recipe(path, changes)
+    if in_processes and base.run.threads is None:  # the same bits wherever they run
+        return base.model_copy(update={"run": base.run.model_copy(update={"threads": 1})})
+    return base
+
+
+def _lacking(
+    base: Recipe, written: Sequence[str], keys: Sequence[str], *, has_alone_rounds: bool
+) -> dict[str, list[str]]:
+    """Return for each written method the varied keys that do not apply to it."""
+    from gossamer.report.comparison import ALONE, lacking_keys
+
+    lacking = lacking_keys(base, written, keys)
+    if has_alone_rounds and "train.rounds" in keys:
+        lacking[ALONE].append("train.rounds")
+    return lacking
 
 
 def _reopened(path: Path) -> Comparison:

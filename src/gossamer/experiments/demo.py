@@ -13,7 +13,7 @@ from gossamer.training.stacked_moments import refuse_unbatched
 RATE_KEYS = ("train.learning_rate", "method.outer_learning_rate", "method.outer_momentum")
 # Of each row the values of `RATE_KEYS` that it has. `benchmarks/demo.py` compares them with others.
 RATES: dict[str, tuple[float, ...]] = {
-    ALONE: (3e-3,),
+    ALONE: (6e-3,),
     "diloco": (6e-3, 0.7, 0.9),
     "GlobalM1LocalM2": (6e-3, 0.7, 0.8),
     "gasloc": (6e-3, 0.8, 0.8),
