@@ -215,7 +215,7 @@ pkill -INT -f 'out runs/smal[l]' &
 --set faults.mean_downtime=10s
         compare digits --method diloco --method local_mixvr --seeds 5
         compare digits --method diloco --method local_sgd --method GlobalM1 --seeds 3 \
---set train.rounds=4
+--set train.rounds=4 --set measure.every=4
         compare digits --method local_mixvr --method local_sgd
         compare digits --method local_mixvr --method local_sgd --method local_momentum
         compare fashion --method local_mixvr --method local_sgd

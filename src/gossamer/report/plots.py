@@ -200,8 +200,9 @@ class Edges(NamedTuple):
 
     def free_side(self, curves: Mapping[str, Curve]) -> Literal["left", "right"]:
         """Return the side on which the curves are least in the way below their target."""
-        arrivals = [met[0] for curve in curves.values() if (met := curve.arrival())]
-        return "left" if min(arrivals, default=self.right) > 0.4 * self.right else "right"
+        aimed = [(c.columns, c.target) for c in curves.values() if c.target is not None]
+        below = [x for found, target in aimed for x in found["x"][found["loss"] < target]]
+        return "right" if below and min(below) < self.right - max(below) else "left"
 
 
 def main_view(curves: Iterable[Curve], skipped: float = _FIRST_DROP) -> Edges:
