@@ -22,7 +22,8 @@ def test_all_runs_of_a_tuned_comparison_can_begin(name: str, tmp_path: Path) -> 
     contest = CONTESTS[name]
     for one in contest.comparisons(Order(Results(tmp_path / "none"))):
         assert one.num_done == 0
-        assert len(one.ready()) == len(contest.contenders) * 4 * 3
+        firsts = sum(3 if len(each.outer) == 3 else 4 for each in contest.contenders)
+        assert len(one.ready()) == firsts * contest.tuning_seeds
     known = {contender.label for contender in contest.contenders}
     assert all(set(setting.published) <= known for setting in contest.settings)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.recipe.loading import Recipe, build_recipe
-from gossamer.reproduce import tuned
+from gossamer.reproduce import results
 from gossamer.reproduce.findings import findings_of
 from gossamer.reproduce.tuned import (
     Contender,
@@ -90,7 +90,7 @@ def test_a_stopped_comparison_goes_on_and_runs_nothing_twice(
         seen.extend(f"{r['method']} {r['seed']} {r['training'].learning_rate}" for r in runs)
         return simulate_together(runs)
 
-    monkeypatch.setattr(tuned, "simulate_together", noted)
+    monkeypatch.setattr(results, "simulate_together", noted)
 
     def stop_after_one_pass(*_: Any) -> None:
         stop.request()
@@ -146,7 +146,7 @@ def test_mistakes_show_before_the_first_run(tmp_path: Path) -> None:
 def test_a_file_that_cannot_be_written_shows_before_the_first_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tuned, "simulate_together", None)
+    monkeypatch.setattr(results, "simulate_together", None)
     (tmp_path / "results.jsonl.d").write_text("a file")
     found = comparison(tmp_path / "results.jsonl.d" / "results.jsonl", Contender("a", "diloco"))
     with pytest.raises(OSError, match=r"results\.jsonl\.d"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -123,7 +122,7 @@ def sensitivity(
 
         gossamer sensitivity demo-short --set method.name=GlobalM1 --rounds 3 --out subset.toml
     """
-    from gossamer.measure.sensitivity import propose_subset, recipe_fragment
+    from gossamer.measure.sensitivity import propose_subset, recipe_fragment, sensitivity_of
     from gossamer.utils.files import write_atomically
 
     if not 0 < share <= 1:
@@ -140,7 +139,8 @@ def sensitivity(
         trained = _of_run(source)
     else:
         trained = _trained_briefly(source, rounds, changes or [])
-    result = _rank(trained)
+    task, layout = trained.prepared.task, trained.prepared.layout
+    result = sensitivity_of(task, layout, trained.parameters, trained.averaged)
     chosen = propose_subset(result, share)
     fragment = recipe_fragment(chosen)
     if out is not None:
@@ -196,36 +196,6 @@ def _trained_briefly(path: Path, rounds: int | None, changes: list[str]) -> _Tra
         result = simulate_prepared(prepared, listener=progress, stop=stop)
         display.finish(progress)
     return _Trained(prepared, result.parameters, result.averaged)
-
-
-def _rank(trained: _Trained) -> SensitivityResult:
-    from gossamer.measure.sensitivity import rank_blocks
-    from gossamer.training.blocks import blocks_of
-
-    layout = trained.prepared.layout
-    return rank_blocks(trained.parameters, layout, _predictor(trained), blocks_of(layout))
-
-
-def _predictor(trained: _Trained) -> Callable[[Tensor], Tensor]:
-    """Return a function from parameters [P] to logits on the probe batch, with mean buffers."""
-    import torch
-
-    from gossamer.training.task import Predicts
-
-    task = trained.prepared.task
-    if not isinstance(task, Predicts):
-        raise ConfigError("sensitivity compares predictions, and this task makes none")
-    with torch.device("cpu"):
-        model = task.build().eval()
-    model.load_state_dict(trained.averaged, strict=False)  # a tied weight is stored once
-    batch = task.probe_batch()
-
-    def predict(flat: Tensor) -> Tensor:
-        views = trained.prepared.layout.views(flat)
-        model.load_state_dict(views, strict=False)  # buffers stay
-        return task.predict(model, batch)
-
-    return predict
 
 
 def _print_ranking(result: SensitivityResult, fragment: str) -> None:

@@ -75,7 +75,7 @@ def reproduce(
     from gossamer.experiments.single import stopping_on_signals
     from gossamer.reproduce.catalogue import TABLES, find_tables
     from gossamer.reproduce.findings import Findings, Order
-    from gossamer.reproduce.tuned import Results
+    from gossamer.reproduce.results import Results
     from gossamer.sim.listener import StopFlag
 
     planned = _planned_tables()

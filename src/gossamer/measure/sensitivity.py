@@ -9,7 +9,7 @@ procedure is reconstructed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import tomli_w
@@ -19,9 +19,10 @@ from torch import Tensor
 from gossamer.errors import ConfigError
 from gossamer.measure.consensus import worker_mean
 from gossamer.measure.divergence import js_distance
-from gossamer.training.blocks import Block
+from gossamer.training.blocks import Block, blocks_of
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.probes import log_probabilities
+from gossamer.training.task import Predicts, Task
 
 Predict = Callable[[Tensor], Tensor]
 Progress = Callable[[int, int, Block], None]
@@ -74,6 +75,29 @@ class SensitivityResult:
                 for row in self.by_drop()
             ],
         }
+
+
+def sensitivity_of(
+    task: Task, layout: ParameterLayout, parameters: Tensor, averaged: Mapping[str, Tensor]
+) -> SensitivityResult:
+    """Measure the sensitivity of each block of a trained model, on the task's probe batch.
+
+    Args:
+        parameters: the workers' flat vectors [M, P].
+        averaged: state dict of the averaged model, whose buffers all workers get.
+    """
+    if not isinstance(task, Predicts):
+        raise ConfigError("sensitivity compares predictions, and this task makes none")
+    with torch.device("cpu"):
+        model = task.build().eval()
+    model.load_state_dict(averaged, strict=False)  # a tied weight is stored once
+    batch = task.probe_batch()
+
+    def predict(flat: Tensor) -> Tensor:
+        model.load_state_dict(layout.views(flat), strict=False)  # buffers stay
+        return task.predict(model, batch)
+
+    return rank_blocks(parameters, layout, predict, blocks_of(layout))
 
 
 def rank_blocks(

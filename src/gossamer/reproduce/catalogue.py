@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.reproduce import factored_gossip, gasloc, local_mixvr
+from gossamer.reproduce import decoupled_diloco, factored_gossip, gasloc, local_mixvr
 from gossamer.reproduce.findings import PublishedTable
 
-TABLES = {
-    table.name: table for table in (*factored_gossip.TABLES, *gasloc.TABLES, *local_mixvr.TABLES)
-}
+_PAPERS = (factored_gossip, gasloc, decoupled_diloco, local_mixvr)
+TABLES: dict[str, PublishedTable] = {t.name: t for paper in _PAPERS for t in paper.TABLES}
 
 
 def find_tables(

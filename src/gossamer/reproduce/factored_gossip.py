@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from gossamer.methods import build_method
+from gossamer.reproduce.disagreement import Disagreement
 from gossamer.reproduce.findings import (
     Contest,
     Findings,
     Order,
     PaperSetting,
     PublishedTable,
+    Races,
+    long_contest,
 )
+from gossamer.reproduce.race import Entrant
+from gossamer.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -102,6 +107,28 @@ _PERPLEXITIES = {
 }
 _SETTINGS = (PaperSetting(8, 30, _PERPLEXITIES), PaperSetting(8, 60), PaperSetting(16, 30))
 
+_VARIANTS = (
+    Contender("GlobalM1LocalM2", "GlobalM1LocalM2", OUTER),
+    # 46 % of the recipe's parameters; the paper's subset is 43 % of its model.
+    Contender("subset", "GlobalM1LocalM2-subset:mix2_subset=embedding+head+layers.0", OUTER),
+    Contender("LocalM1M2", "LocalM1M2", OUTER),
+    Contender("GlobalM1", "GlobalM1", OUTER),
+)
+_NO_MIX1 = Contender("without Mix1", "factored_gossip:mix1=none,mix2=pair", OUTER)
+_ORDER = long_contest(
+    PaperSetting(8, 30, _PERPLEXITIES, ("measure.every=1",)),  # a spike may last one round
+    (DILOCO, *_VARIANTS, _NO_MIX1, ALONE),
+)
+# 30 steps take as long as the paper's 100, so the utilisations are those of its second column.
+_SLOW_LINKS = {
+    "Links of 200 Mbit/s and 1.5B parameters, at equal time": (
+        "timing.parameters=1.5B",
+        "timing.payload_dtype=fp32",
+        "timing.step_time=15.7s",
+        "network.bandwidth=200Mbit/s",
+    )
+}
+
 TABLES = (
     PublishedTable(
         "factored-gossip/utilisation",
@@ -120,5 +147,17 @@ TABLES = (
         "loss of the five variants, and how the gaps grow with H and M",
         "half an hour for each of three settings",
         Contest("paper-text", _SETTINGS, _CONTENDERS),
+    ),
+    PublishedTable(
+        "factored-gossip/equal-time",
+        "their loss at equal time, with outer settings that suit the run",
+        "three hours",
+        Races(_ORDER, _SLOW_LINKS, [Entrant(one.label) for one in (*_VARIANTS, ALONE)]),
+    ),
+    PublishedTable(
+        "factored-gossip/disagreement",
+        "whether the JS distance follows spikes of the loss, and which blocks cause it",
+        "no time after equal-time",
+        Disagreement(_ORDER, "GlobalM1"),
     ),
 )

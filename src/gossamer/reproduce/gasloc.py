@@ -11,7 +11,11 @@ from gossamer.reproduce.findings import (
     Order,
     PaperSetting,
     PublishedTable,
+    Races,
+    long_contest,
 )
+from gossamer.reproduce.race import Entrant
+from gossamer.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 
 _GRAPHS = 500
@@ -91,9 +95,35 @@ _ONE_STEP_LOSSES = {
     "DAdam 2-Peer": 3.25,
 }
 
+_TWO_PEERS = Contender("GASLoC 2-Peer", "gasloc", OUTER)
+_ONE_PEER = Contender("GASLoC 1-Peer", "gasloc:topology=random_pairs", OUTER)
+_MAIN = long_contest(PaperSetting(8, 30, _LOSSES[8]), (DILOCO, _TWO_PEERS, _ONE_PEER, ALONE))
+
+# As in section 4.2, where the model takes the time of three steps over a link of 1 Gbit/s.
+_SLOW_LINKS = {
+    f"One of eight links at {percent} % of the rate, at equal time": (
+        "timing.parameters=93750000",
+        "timing.payload_dtype=fp32",
+        "network.bandwidth=1Gbit/s",
+        f'network.workers=[{{worker=7,bandwidth="{10 * percent}Mbit/s"}}]',
+    )
+    for percent in (10, 20)
+}
+_BY_TIME = (
+    Entrant(_TWO_PEERS.label, changes=("method.local_steps=by_time",)),
+    Entrant(_ONE_PEER.label, changes=("method.local_steps=by_time",)),
+    Entrant(ALONE.label),
+)
+
 TABLES = (
     PublishedTable(
         "gasloc/graphs", "mean Laplacians of the random graphs", "5 seconds", _graphs_table
+    ),
+    PublishedTable(
+        "gasloc/slow-link",
+        "loss beside DiLoCo at equal time, where one link has 10 or 20 % of the rate",
+        "two hours",
+        Races(_MAIN, _SLOW_LINKS, _BY_TIME),
     ),
     PublishedTable(
         "gasloc/many-steps",

@@ -7,26 +7,21 @@ with fresh seeds, which all methods share, so that differences are taken seed by
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
 
-import torch
-
-from gossamer.errors import ConfigError, GossamerError, Interrupted
-from gossamer.recipe.loading import Recipe, variant
+from gossamer.errors import ConfigError
+from gossamer.measure.settings import Measure
+from gossamer.recipe.loading import Recipe, variant, with_one_worker
 from gossamer.recipe.validation import prepare
 from gossamer.report.statistics import SeedMean
-from gossamer.sim.listener import StopFlag
-from gossamer.sim.simulate import SimulationResult, simulate
-from gossamer.sim.together import simulate_together
-from gossamer.utils.files import to_json, write_atomically
-from gossamer.utils.text_files import read_text
+from gossamer.reproduce.results import (
+    PlannedRun,
+    Results,
+    run_comparison,  # noqa: F401  # released under this name
+)
 
 RATE_STEP = 1.3  # between the learning rates of neighbouring tries
 _APART = 3  # such steps between the first tries of a method
@@ -43,11 +38,13 @@ class Contender:
         written: NAME[:key=value,...], without what is tuned.
         outer: outer settings to choose from, each as key=value,... and the number of `RATE_STEP`s
             by which the learning rate that suits it is expected to differ from the recipe's.
+        is_alone: it is run with one worker.
     """
 
     label: str
     written: str
     outer: tuple[tuple[str, int], ...] = (("", 0),)
+    is_alone: bool = False
 
 
 @dataclass(frozen=True, order=True)
@@ -56,25 +53,6 @@ class Try:
 
     outer: int
     exponent: int
-
-
-@dataclass(frozen=True)
-class PlannedRun:
-    """A run of a comparison."""
-
-    label: str
-    recipe: Recipe
-
-    @property
-    def key(self) -> str:
-        """Return a digest of all that decides the run's result."""
-        recipe = self.recipe
-        parts = (recipe.task, recipe.network, recipe.timing, recipe.faults)
-        decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
-        train = recipe.train.identity()
-        method = recipe.method.identity()
-        text = json.dumps([recipe.task.name, *decides, train, method, recipe.seed], sort_keys=True)
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
@@ -94,39 +72,6 @@ class TunedMethod:
     is_inside: bool
     score: SeedMean
     difference: SeedMean | None
-
-
-class Results:
-    """Finished runs in a file of JSON lines, by their keys."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._rows = self._read()
-
-    def _read(self) -> dict[str, dict[str, Any]]:
-        if not self.path.exists():
-            return {}
-        try:
-            lines = read_text(self.path).split("\n")
-            rows = [json.loads(line) for line in lines if line.strip()]
-            return {row["key"]: row for row in rows}
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise ConfigError(
-                f"{str(self.path)!r} does not hold results of a tuned comparison ({error}); name "
-                f"another file"
-            ) from None
-
-    def __contains__(self, run: PlannedRun) -> bool:
-        return run.key in self._rows
-
-    def __getitem__(self, run: PlannedRun) -> dict[str, Any]:
-        return self._rows[run.key]
-
-    def add(self, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Write rows to the file now, keeping those that another process has added."""
-        self._rows |= self._read() | {row["key"]: dict(row) for row in rows}
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(self.path, "".join(to_json(r) + "\n" for r in self._rows.values()))
 
 
 @dataclass(frozen=True)
@@ -191,6 +136,12 @@ class TunedComparison:
                     found.setdefault(run.key, run)
         return list(found.values())
 
+    def fresh_runs(self, label: str) -> list[PlannedRun]:
+        """Return a method's best try with each fresh seed; none while tries are missing."""
+        contender = next(one for one in self.contenders if one.label == label)
+        is_tuned = len(self._scores(contender)) == self.num_tries
+        return self._fresh_runs(contender) if is_tuned else []
+
     def standings(self) -> list[TunedMethod]:
         """Return how each method has done, as far as its runs are there."""
         found: list[TunedMethod] = []
@@ -232,6 +183,10 @@ class TunedComparison:
         name, _, settings = contender.written.partition(":")
         settings = ",".join(filter(None, (settings, contender.outer[one.outer][0])))
         recipe = variant(self.recipe, f"{name}:{settings}")
+        if contender.is_alone:
+            recipe = with_one_worker(recipe)
+        if seed >= _TUNING_SEED:  # only the end of a try counts
+            recipe = recipe.model_copy(update={"measure": Measure(every=0)})
         train = recipe.train.model_copy(update={"learning_rate": self._rate(one)})
         return PlannedRun(contender.label, recipe.model_copy(update={"train": train, "seed": seed}))
 
@@ -294,69 +249,3 @@ def next_tries(scores: Mapping[Try, float], shifts: Sequence[int], num_tries: in
     untried = [one for one in neighbours if one not in scores]
     near = [one for one in untried if abs(one.exponent - best.exponent) == 1] or untried[:1]
     return near[: num_tries - len(scores)]
-
-
-Progress = Callable[[int, int, str], None]  # finished runs, runs in all, the newest
-
-
-def run_comparison(
-    comparison: TunedComparison,
-    num_together: int,
-    stop: StopFlag,
-    progress: Progress | None = None,
-) -> None:
-    """Simulate the missing runs of a comparison, and keep the results of each pass.
-
-    Args:
-        num_together: runs that share a pass, where the recipe has `run.batched`.
-
-    Raises `Interrupted` where `stop` is requested; the same call continues from there.
-    """
-    is_batched = comparison.recipe.run.batched
-    threads = comparison.recipe.run.threads
-    if threads is not None:
-        torch.set_num_threads(threads)
-    if comparison.ready():
-        comparison.results.add([])  # where that file cannot be written, it shows before the work
-    while runs := comparison.ready()[: num_together if is_batched else 1]:
-        given = [{**prepare(run.recipe).arguments(), "stop": stop} for run in runs]
-        ends = simulate_together(given) if is_batched else [_simulate_alone(given[0])]
-        for end in ends:
-            if isinstance(end, Interrupted | ConfigError):  # a missing device is no bad result
-                raise end
-        rows = [_row(run, end) for run, end in zip(runs, ends, strict=True)]
-        comparison.results.add(rows)
-        if progress is not None:
-            newest = {row["label"]: row[comparison.metric] for row in rows}
-            text = ", ".join(f"{label} {_short(value)}" for label, value in newest.items())
-            progress(comparison.num_done, comparison.num_runs, text)
-
-
-def _short(value: float | None) -> str:
-    return "failed" if value is None else f"{value:.3f}"
-
-
-def _simulate_alone(run: Mapping[str, Any]) -> SimulationResult | GossamerError:
-    try:
-        return simulate(**run)
-    except GossamerError as error:
-        return error
-
-
-def _row(run: PlannedRun, end: SimulationResult | GossamerError) -> dict[str, Any]:
-    """Return what is kept of a run."""
-    recipe = run.recipe
-    row: dict[str, Any] = {
-        "key": run.key,
-        "method": recipe.method.name,
-        "label": run.label,
-        "settings": recipe.method.model_dump(mode="json", exclude_defaults=True),
-        "workers": recipe.train.workers,
-        "rounds": recipe.train.rounds,
-        "learning_rate": recipe.train.learning_rate,
-        "seed": recipe.seed,
-    }
-    if isinstance(end, GossamerError):
-        return row | {"eval_loss": None, "eval_accuracy": None, "failure": str(end)}
-    kept = ("eval_loss", "eval_accuracy", "consensus_l2", "bytes_sent")
-    return row | {name: end.summary[name] for name in kept}
