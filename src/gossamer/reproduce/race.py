@@ -164,12 +164,13 @@ class Race:
 
 
 def _with_rounds(recipe: Recipe, rounds: int, *, by_tokens: bool) -> Recipe:
-    train = recipe.train
-    update = {"rounds": rounds}
+    changes = [f"train.rounds={rounds}"]
     if by_tokens:
-        steps = rounds * recipe.method.inner_steps * train.workers
-        update["tokens"] = steps * train.batch_size * train.sequence_length
-    return recipe.model_copy(update={"train": train.model_copy(update=update)})
+        train = recipe.train
+        batches = rounds * recipe.method.inner_steps * train.workers
+        tokens = batches * train.batch_size * train.sequence_length
+        changes += [f"train.tokens={tokens}", "run.batched=false"]  # which cannot end by tokens
+    return with_changes(recipe, changes)
 
 
 def _round_s(recipe: Recipe, *, by_tokens: bool) -> float:

@@ -120,13 +120,15 @@ def run_comparison(
 
     Raises `Interrupted` where `stop` is requested; the same call continues from there.
     """
-    is_batched = comparison.recipe.run.batched
     threads = comparison.recipe.run.threads
     if threads is not None:
         torch.set_num_threads(threads)
     if comparison.ready():
         comparison.results.add([])  # where that file cannot be written, it shows before the work
-    while runs := comparison.ready()[: num_together if is_batched else 1]:
+    while ready := comparison.ready():
+        is_batched = ready[0].recipe.run.batched
+        runs = [run for run in ready if run.recipe.run.batched] if is_batched else ready[:1]
+        del runs[num_together:]
         given = [{**prepare(run.recipe).arguments(), "stop": stop} for run in runs]
         ends = simulate_together(given) if is_batched else [_simulate_alone(given[0])]
         for end in ends:
