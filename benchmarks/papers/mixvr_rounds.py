@@ -340,10 +340,20 @@ def sweep(out: Path, limit_s: float) -> None:
 
 
 def measure(
-    name: str, samples: int, workers: int, counts: list[int], *, seeds: range, out: Path
+    name: str,
+    samples: int,
+    workers: int,
+    counts: list[int],
+    *,
+    seeds: range,
+    out: Path,
+    scale: float = 1.0,
 ) -> None:
-    """One method, one N and M, several R; one line of the file for each R."""
-    etas = step_sizes(name, samples, workers)
+    """One method, one N and M, several R; one line of the file for each R.
+
+    `scale` multiplies all step sizes.
+    """
+    etas = [scale * eta for eta in step_sizes(name, samples, workers)]
     lanes = Lanes(
         seeds,
         etas,

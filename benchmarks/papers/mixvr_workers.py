@@ -18,8 +18,8 @@ from mixvr_fit import Curve, load, losses, rounds_needed, slope
 from mixvr_rounds import measure
 
 SAMPLES = 2**16
-WORKERS = (8, 16, 32, 64, 128, 256)
-METHODS = ("local_mixvr", "minibatch_asgd", "local_sgd")
+WORKERS = (8, 16, 32, 64, 128, 256, 512)
+METHODS = ("local_mixvr", "minibatch_asgd", "minibatch_sgd")
 SEEDS = range(16)
 TARGET = 0.1 / math.sqrt(SAMPLES)
 STEPS_MIN = 2  # of a round; Local MixVR needs a local step and a common one
@@ -27,6 +27,7 @@ STEPS_MIN = 2  # of a round; Local MixVR needs a local step and a common one
 
 def curve_of(file: Path, method: str, workers: int) -> Curve:
     """Return the losses by R, which is doubled until the target is reached."""
+    scale = 8 if method == "local_mixvr" else 1  # its best step grows with M, beyond the usual ones
     rounds = 1
     while True:
         curve = load([file])[method, workers][SAMPLES] if file.exists() else {}
@@ -34,7 +35,7 @@ def curve_of(file: Path, method: str, workers: int) -> Curve:
         if is_reached or rounds * workers * STEPS_MIN > SAMPLES or rounds > 256:
             return curve
         if rounds not in curve:
-            measure(method, SAMPLES, workers, [rounds], seeds=SEEDS, out=file)
+            measure(method, SAMPLES, workers, [rounds], seeds=SEEDS, out=file, scale=scale)
         rounds *= 2
 
 
