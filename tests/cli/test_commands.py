@@ -292,7 +292,7 @@ def test_the_demo_compares_four_methods_with_one_worker_alone(
     timing = calls[1]["timing"]
     assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "bf16", 4.71)
     assert [(c["workers"], c["rounds"], c["batched"]) for c in calls] == (
-        [(1, 5, False)] + [(8, 2, True)] * 4
+        [(1, 4, False)] + [(8, 2, True)] * 4
     )
     assert {call["training"].learning_rate for call in calls} == {0.02}
     assert {call["method"].outer_momentum for call in calls[1:]} == {0.5}

@@ -335,7 +335,7 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
     """Compare four methods with one worker alone on the included text; takes about five minutes.
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
-    model of 1.5 billion parameters on links of 2 Gbit/s. The worker alone takes 2.5 times as many
+    model of 1.5 billion parameters on links of 2 Gbit/s. The worker alone takes twice as many
     steps, and the table shows how soon each method reaches its final loss.
 
     Examples:

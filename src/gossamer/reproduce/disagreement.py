@@ -25,7 +25,8 @@ def spikes(curve: Sequence[float]) -> NDArray[np.float64]:
     logs = np.log(np.asarray(curve[len(curve) // 2 :], dtype=np.float64))
     weights = np.ones(2 * _NEIGHBOURS + 1) / (2 * _NEIGHBOURS)
     weights[_NEIGHBOURS] = 0
-    return logs[_NEIGHBOURS:-_NEIGHBOURS] - np.convolve(logs, weights, mode="valid")
+    trend: NDArray[np.float64] = np.convolve(logs, weights, mode="valid")
+    return np.subtract(logs[_NEIGHBOURS:-_NEIGHBOURS], trend, dtype=np.float64)
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,7 @@ class Disagreement:
         """Return the tables, after simulating the missing runs."""
         comparison = self.contest.comparisons(order)[0]
         order.finish(comparison)
-        apart: dict[str, list[Run]] = {}
+        apart: dict[str, Sequence[Run]] = {}
         for standing in comparison.standings():
             runs = [order.results[run] for run in comparison.fresh_runs(standing.label)]
             if all("sensitivity" in run for run in runs):
