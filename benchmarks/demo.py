@@ -26,11 +26,11 @@ TUNING_SEED = 100
 SEEDS = (0, 1, 2)
 # The learning rate, the outer learning rate and the outer momentum.
 TRIES: dict[str, list[tuple[float, ...]]] = {
-    ALONE: [(3e-3,), (6e-3,), (1.5e-3,)],
-    "diloco": [(6e-3, 0.7, 0.9), (6e-3, 0.9, 0.8), (1e-2, 0.8, 0.8)],
-    "GlobalM1LocalM2": [(6e-3, 0.7, 0.8), (6e-3, 0.9, 0.7), (1e-2, 0.8, 0.8)],
-    "gasloc": [(6e-3, 0.8, 0.8), (6e-3, 0.7, 0.9), (1e-2, 0.8, 0.8)],
-    "decoupled_diloco": [(6e-3, 0.7, 0.8), (6e-3, 0.9, 0.8), (1e-2, 0.8, 0.8)],
+    ALONE: [(3e-3,), (6e-3,), (1e-2,)],
+    "diloco": [(4e-3, 0.7, 0.9), (5e-3, 0.9, 0.8), (8e-3, 0.8, 0.8)],
+    "GlobalM1LocalM2": [(4e-3, 0.7, 0.9), (5e-3, 0.9, 0.8), (8e-3, 0.8, 0.8)],
+    "gasloc": [(4e-3, 0.7, 0.9), (5e-3, 0.9, 0.8), (8e-3, 0.8, 0.8)],
+    "decoupled_diloco": [(4e-3, 0.7, 0.9), (5e-3, 0.9, 0.8), (8e-3, 0.8, 0.8)],
 }
 KEPT = ("label", "seed", "eval_loss", "time_s", "utilization", "time_to_target_s", "speedup")
 
