@@ -12,7 +12,7 @@ _ROUNDS_TIMED = 20  # the newest ones: a run's pace changes when workers come an
 
 
 class RunStanding(NamedTuple):
-    """How far a run is; `left_s` is None while its pace is not known."""
+    """The progress of a run; `left_s` is None while its pace is not known."""
 
     done: int
     rounds: int
