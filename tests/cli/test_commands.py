@@ -290,7 +290,7 @@ def test_the_demo_compares_four_methods_with_one_worker_alone(
     ]
     calls = simulation.calls
     timing = calls[1]["timing"]
-    assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "bf16", 4.71)
+    assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "fp32", 4.71)
     assert [(c["workers"], c["rounds"], c["batched"]) for c in calls] == (
         [(1, 4, False)] + [(8, 2, True)] * 4
     )

@@ -335,14 +335,14 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
     """Compare four methods with one worker alone on the included text; takes about five minutes.
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
-    model of 1.5 billion parameters on links of 2 Gbit/s. The worker alone takes twice as many
+    model of 1.5 billion parameters on links of 4 Gbit/s. The worker alone takes twice as many
     steps, and the table shows how soon each method reaches its final loss.
 
     Examples:
 
         gossamer demo
 
-        gossamer demo --set network.bandwidth=1Gbit/s --out runs/fast-links
+        gossamer demo --set network.bandwidth=1Gbit/s --out runs/slow-links
     """
     print_note("loading torch, then training one worker alone and four methods: a few minutes")
     from gossamer.experiments.demo import demo_runs  # and torch with it, which alone takes seconds
