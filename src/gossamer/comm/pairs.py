@@ -44,7 +44,8 @@ async def average_pair(
     Args:
         kind: what the bytes are for, in the ledger; the same at both ends.
         partner: a worker that names this one as its partner too; see `random_partner`.
-        parts, coding: see `PeerView`.
+        parts: see `PeerView`.
+        coding: likewise.
     """
     if partner is None:
         return True
