@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.reproduce import results
 from gossamer.reproduce.findings import findings_of
 from gossamer.reproduce.tuned import (
+    RATE_STEP,
     Contender,
     Results,
     Try,
@@ -109,6 +111,28 @@ def test_a_stopped_comparison_goes_on_and_runs_nothing_twice(
     # On the complete graph GASLoC is DiLoCo, so there is nothing to tell apart but rounding.
     assert abs(second.difference.mean) < 1e-6
     assert (first.learning_rate, first.outer) == (second.learning_rate, second.outer)
+
+
+@pytest.mark.parametrize("best", [-3, -1, 0, 4])
+def test_the_search_does_not_depend_on_how_many_runs_end_together(
+    best: int, tmp_path: Path
+) -> None:
+    """Also where the first try of a stage is better than all before it."""
+
+    def tried(num_together: int) -> set[float]:
+        path = tmp_path / str(num_together)
+        one = comparison(path, Contender("a", "diloco"), num_tries=7, tuning_seeds=1)
+        rates = set()
+        while runs := one.ready()[:num_together]:
+            for run in runs:
+                rate = run.recipe.train.learning_rate
+                rates.add(rate)
+                loss = abs(math.log(rate / 0.05, RATE_STEP) - best + 0.6)
+                one.results.add([{"key": run.key, "eval_loss": loss}])
+        assert one.num_done == one.num_runs
+        return rates
+
+    assert tried(1) == tried(100)
 
 
 def test_a_learning_rate_that_diverges_loses(tmp_path: Path) -> None:

@@ -208,7 +208,10 @@ class TunedComparison:
         return worst if value is None else float(value)
 
     def _scores(self, contender: Contender) -> dict[Try, float]:
-        """Return the mean of each complete try, in the order of the tries; less is better."""
+        """Return the mean of each try in the complete stages of the search; less is better.
+
+        A part of a stage does not count: the search would depend on which runs end first.
+        """
         sign = 1 if self.metric == "eval_loss" else -1
         scores: dict[Try, float] = {}
         while True:
@@ -218,9 +221,9 @@ class TunedComparison:
                 runs = self._tuning_runs(contender, one)
                 if all(run in self.results for run in runs):
                     complete[one] = sign * statistics.fmean(self._value(run) for run in runs)
-            scores |= complete
             if not tries or len(complete) < len(tries):
                 return scores
+            scores |= complete
 
 
 def next_tries(scores: Mapping[Try, float], shifts: Sequence[int], num_tries: int) -> list[Try]:
