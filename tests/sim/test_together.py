@@ -13,8 +13,8 @@ from gossamer.methods import build_method
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
 from gossamer.tasks.toy import Quadratic, TinyMLP
-from gossamer.training import batched
 from gossamer.training.settings import Training
+from gossamer.training.stacked_model import StackedModel
 
 
 def run(name: str, *, rate: float = 0.01, **given: Any) -> dict[str, Any]:
@@ -50,14 +50,14 @@ def test_runs_of_any_method_and_length_give_what_they_give_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sizes = []
-    evaluate = batched._Stack.evaluate
+    evaluate = StackedModel.evaluate
 
     def counted(self: Any, rows: Any, batches: Any) -> Any:
         sizes.append(len(batches))
         return evaluate(self, rows, batches)
 
     with monkeypatch.context() as patched:
-        patched.setattr(batched._Stack, "evaluate", counted)
+        patched.setattr(StackedModel, "evaluate", counted)
         found = simulate_together(RUNS)
     assert max(sizes) == 3 + 3 + 3  # those of diloco, gasloc and dadam
     assert_like_alone(found, RUNS)

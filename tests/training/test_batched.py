@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
+from torch._dynamo.testing import CompileCounterWithBackend
 
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.experiments.single import simulate_prepared
@@ -100,6 +102,32 @@ def test_buffers_are_each_replicas_own() -> None:
     assert alone.averaged["1.num_batches_tracked"] == 9
     for name, value in alone.averaged.items():
         torch.testing.assert_close(together.averaged[name], value, rtol=1e-5, atol=1e-5)
+
+
+def test_a_pass_is_compiled_once_though_workers_take_unequal_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With the compiler's code in Python, as C++ takes long."""
+    counter = CompileCounterWithBackend("aot_eager")
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=counter))
+    given: dict[str, Any] = {
+        "method": build_method("gasloc", {"inner_steps": 4, "local_steps": "by_time"}),
+        "task": Own(normalised),
+        "timing": Timing(speeds=(1, 1, 0.5, 1, 2)),
+        "measure": Measure(every=0),
+        "workers": 5,
+        "rounds": 3,
+    }
+    alone = simulate(**given, training=SETTINGS["sgd"])
+    compiled = SETTINGS["sgd"].model_copy(update={"compile": True})
+    together = simulate(**given, training=compiled, batched=True)
+    assert_close(alone, together)
+    for name, value in alone.averaged.items():
+        torch.testing.assert_close(together.averaged[name], value, rtol=1e-5, atol=1e-5)
+    assert counter.frame_count == 1
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    with pytest.raises(ConfigError, match=r"^train.compile: .* there is no 'no-such-compiler'"):
+        simulate(**given, training=compiled, batched=True)
 
 
 def test_a_recipe_of_a_language_model_can_ask_for_it(tmp_path: Path) -> None:

@@ -14,20 +14,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils import _pytree as pytree
+from torch import Tensor
 
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.engine import Engine
 from gossamer.training.rendezvous import Rendezvous
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
+from gossamer.training.stacked_model import Rows, StackedModel, cannot_batch
 from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
-from gossamer.training.task import Batch, Task
+from gossamer.training.task import Task
 from gossamer.utils.tensors import norm_of
 
 _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far more
@@ -42,18 +40,6 @@ _PER_RUN_SETTINGS = {
     "schedule_steps",
     "final_learning_rate",
 }
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Rows:
-    """The vectors of N replicas: parameters [N, P], buffers [N, B], counters [N, I]."""
-
-    parameters: Tensor
-    buffers: Tensor
-    counters: Tensor
-
-    def __getitem__(self, chosen: slice) -> _Rows:
-        return _Rows(self.parameters[chosen], self.buffers[chosen], self.counters[chosen])
 
 
 @dataclass(eq=False)
@@ -132,8 +118,10 @@ class BatchedEngine(Engine):
         joint: JointPass | None = None,
     ) -> None:
         refuse_unbatched(training)
-        super().__init__(task, training, seed=seed, total_steps=total_steps, real=True)
-        self._stack = _Stack(self)
+        # The pass is compiled as a whole, and the model in it must not be.
+        plain = training.model_copy(update={"compile": False})
+        super().__init__(task, plain, seed=seed, total_steps=total_steps, real=True)
+        self._stack = StackedModel(self, is_compiled=training.compile)
         self._joint = joint
         self._alike: dict[BatchedEngine, bool] = {}  # cache of `is_like`
         self._begun: dict[int, _Work] = {}  # by worker
@@ -348,7 +336,7 @@ class BatchedEngine(Engine):
                 continue
             error = torch.linalg.vector_norm(work.result.gradients[0] - gradient)
             if error > _TOLERANCE * torch.linalg.vector_norm(gradient):
-                raise _impossible("replicas have other gradients together than alone")
+                raise cannot_batch("replicas have other gradients together than alone")
 
 
 class JointPass(Rendezvous[Sequence[_Work]]):
@@ -375,65 +363,17 @@ def _compute_jointly(groups: Sequence[Sequence[_Work]]) -> None:
         left = [group for group in left if group not in shared]
 
 
-class _Stack(nn.Module):
-    """One model over the stacked vectors of several replicas."""
-
-    def __init__(self, engine: Engine) -> None:
-        super().__init__()
-        self.model = engine.model
-        self._task = engine.task
-        self._layout = engine.layout
-        self._buffer_layout = engine.buffer_layout
-
-    def forward(self, batch: Batch) -> Tensor:
-        """Return one replica's loss; `functional_call` has put its tensors into the model."""
-        return self._task.loss(self.model, batch).reshape(())
-
-    def evaluate(self, rows: _Rows, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
-        """Losses [N] and gradients [N, P] of N replicas; their buffers and counters are updated."""
-        count = len(batches)
-        pieces = [
-            rows.parameters[:, slot.offset : slot.end].view(count, *slot.shape).detach()
-            for slot in self._layout.slots
-        ]
-        for piece in pieces:
-            piece.requires_grad_()
-        weights = {
-            f"model.{slot.name}": piece.to(slot.dtype)
-            for slot, piece in zip(self._layout.slots, pieces, strict=True)
-        }
-        buffers = self._buffer_layout.stacked(rows.buffers, rows.counters)
-        leaves, rebuild = _stacked(batches)
-
-        def one(
-            weights: dict[str, Tensor], buffers: dict[str, Tensor], leaves: list[Tensor]
-        ) -> tuple[Tensor, dict[str, Tensor]]:
-            state = {**weights, **{f"model.{name}": value for name, value in buffers.items()}}
-            loss = torch.func.functional_call(self, state, (rebuild(leaves),))
-            return loss, {name: state[f"model.{name}"] for name in buffers}
-
-        try:
-            with sdpa_kernel(SDPBackend.MATH):  # fused attention would run replica by replica
-                losses, buffers = torch.func.vmap(one)(weights, buffers, leaves)
-            gradients = torch.autograd.grad(losses.sum(), pieces, materialize_grads=True)
-        except RuntimeError as error:
-            raise _impossible(str(error).splitlines()[0]) from error
-        self._buffer_layout.store_stacked(buffers, rows.buffers, rows.counters)
-        flat = torch.cat([gradient.reshape(count, -1) for gradient in gradients], dim=1)
-        return losses.detach(), flat
-
-
-def _copies(replicas: Sequence[Replica]) -> tuple[_Rows, list[Replica], list[Replica]]:
+def _copies(replicas: Sequence[Replica]) -> tuple[Rows, list[Replica], list[Replica]]:
     """Return stacked rows to compute on, and copies of the replicas for before and after."""
 
-    def stacked() -> _Rows:
-        return _Rows(
+    def stacked() -> Rows:
+        return Rows(
             torch.stack([replica.parameters for replica in replicas]),
             torch.stack([replica.buffers for replica in replicas]),
             torch.stack([replica.counters for replica in replicas]),
         )
 
-    def on(rows: _Rows) -> list[Replica]:
+    def on(rows: Rows) -> list[Replica]:
         vectors = zip(replicas, rows.parameters, rows.buffers, rows.counters, strict=True)
         return [
             replace(replica, parameters=p, buffers=b, counters=c, optimizer=None)
@@ -442,42 +382,3 @@ def _copies(replicas: Sequence[Replica]) -> tuple[_Rows, list[Replica], list[Rep
 
     rows = stacked()
     return rows, on(stacked()), on(rows)
-
-
-def _stacked(batches: Sequence[Batch]) -> tuple[list[Tensor], Callable[[list[Tensor]], Batch]]:
-    """Return the batches' stacked tensors, and a function that rebuilds one batch.
-
-    Raises `ConfigError` where batches differ in more than the values of their tensors.
-    """
-    flat = [pytree.tree_flatten(batch) for batch in batches]
-    first, shape = flat[0]
-    columns: list[Any] = list(zip(*(leaves for leaves, _ in flat), strict=True))
-    is_tensor = [isinstance(leaf, Tensor) for leaf in first]
-    for column, stacks in zip(columns, is_tensor, strict=True):
-        if not stacks and not all(_is_same(leaf, column[0]) for leaf in column):
-            raise _impossible(
-                f"batches differ in a {type(column[0]).__name__}, not in tensors only"
-            )
-    try:
-        tensors = [torch.stack(c) for c, stacks in zip(columns, is_tensor, strict=True) if stacks]
-    except RuntimeError as error:
-        raise _impossible(f"batches of workers differ in shape ({error})") from error
-
-    def rebuild(tensors: list[Tensor]) -> Batch:
-        given = iter(tensors)
-        pairs = zip(first, is_tensor, strict=True)
-        return pytree.tree_unflatten([next(given) if t else leaf for leaf, t in pairs], shape)
-
-    return tensors, rebuild
-
-
-def _is_same(first: object, second: object) -> bool:
-    """Return whether two parts of batches that are no tensors are known to be equal."""
-    return first is second or (isinstance(first, int | float | str) and first == second)
-
-
-def _impossible(why: str) -> ConfigError:
-    return ConfigError(
-        f"run.batched: this task's replicas cannot be computed together: {why}; leave run.batched "
-        f"out"
-    )

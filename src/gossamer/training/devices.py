@@ -328,15 +328,19 @@ def compile_model(model: nn.Module, device: torch.device) -> None:
     """Compile a model in place, at its first forward pass; its names stay.
 
     The compiled code takes parameters as arguments, so that they may be pointed at other memory.
-    Raises `ConfigError` where the machine has no compiler for the CPU.
     """
+    require_compiler(device)
+    model.compile()
+
+
+def require_compiler(device: torch.device) -> None:
+    """Raise `ConfigError` where code for the CPU is to be compiled, and there is no compiler."""
     compiler = os.environ.get("CXX") or ("clang++" if sys.platform == "darwin" else "g++")
     if device.type == "cpu" and shutil.which(compiler) is None:
         raise ConfigError(
             f"train.compile: needs a C++ compiler, and there is no {compiler!r} here; install one, "
             f"name it in CXX, or leave train.compile out"
         )
-    model.compile()
 
 
 def rounding(device: torch.device) -> AbstractContextManager[object]:

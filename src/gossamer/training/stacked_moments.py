@@ -31,6 +31,7 @@ _SUPPORTED = {
     "schedule_steps",
     "final_learning_rate",
     "device",
+    "compile",
 }
 
 
