@@ -70,8 +70,9 @@ def js_divergence_mway(log_probs: Sequence[Tensor]) -> float:
 
 
 def _neg_entropy(p: Tensor) -> Tensor:
-    """sum_v p log p in nats per token: [n, V] -> [n]; `xlogy` takes 0 log 0 as 0."""
-    return torch.xlogy(p, p).sum(dim=-1)
+    """sum_v p log p in nats per token: [n, V] -> [n], with 0 log 0 as 0."""
+    # Not `xlogy`, which is not vectorised on the CPU.
+    return p.clamp(min=torch.finfo(p.dtype).tiny).log_().mul_(p).sum(dim=-1)
 
 
 def _chunks(log_probs: Sequence[Tensor]) -> Iterator[list[Tensor]]:
