@@ -22,6 +22,7 @@ from gossamer.errors import Interrupted as GossamerInterrupted
 from gossamer.experiments.demo import demo_runs
 from gossamer.recipe.loading import Recipe, load_recipe
 from gossamer.report.run_folder import RunFolder, read_json_object
+from gossamer.reproduce.text import RECIPE
 from gossamer.sim.listener import StopFlag
 from gossamer.utils.checkpoint_folders import seal
 
@@ -284,19 +285,19 @@ def test_the_demo_compares_four_methods_with_one_worker_alone(
     assert [row["label"] for row in rows] == [
         "alone",
         "diloco",
+        "decoupled_diloco",
         "GlobalM1LocalM2",
         "gasloc",
-        "decoupled_diloco",
     ]
     calls = simulation.calls
     timing = calls[1]["timing"]
     assert (timing.parameters, timing.payload_dtype, timing.step_time) == (1.5e9, "fp32", 4.71)
     assert [(c["workers"], c["rounds"], c["batched"]) for c in calls] == (
-        [(1, 4, False)] + [(8, 2, True)] * 4
+        [(1, 6, False)] + [(8, 2, True)] * 4
     )
     assert {call["training"].learning_rate for call in calls} == {0.02}
     assert {call["method"].outer_momentum for call in calls[1:]} == {0.5}
-    assert all(call["measure"].every == 1 for call in calls)
+    assert all(call["measure"].every == 2 for call in calls)
     assert "reaches the final loss of one worker alone" in " ".join(outcome.out.split())
     assert outcome.err.startswith("loading torch, then training one worker alone")
     for hint in ("runs/demo-1", "gossamer report", "gossamer train shakespeare"):
@@ -312,6 +313,11 @@ def demo_recipe(name: str, *changes: str) -> Recipe:
 def test_the_demo_does_not_batch_what_cannot_be_batched(change: str) -> None:
     base = demo_recipe("demo", change)
     assert not any(run.recipe(base).run.batched for run in demo_runs(base, [change]))
+
+
+def test_the_demo_trains_as_the_recipe_on_which_its_rows_are_tuned() -> None:
+    demo, tuned = (demo_recipe(name, "train.learning_rate=1") for name in ("demo", RECIPE))
+    assert (demo.task, demo.train, demo.method) == (tuned.task, tuned.train, tuned.method)
 
 
 def test_the_short_demo_compares_where_averages_can_hide_behind_training() -> None:

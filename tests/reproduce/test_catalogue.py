@@ -44,7 +44,7 @@ def test_results_are_shown_without_running_anything(
     assert cli.run(words) == 0
     (table,) = json.loads(capsys.readouterr().out)["tables"]
     assert table["rows"] == []
-    assert "138 runs are missing" in table["remarks"][-1]
+    assert "54 runs are missing" in table["remarks"][-1]
     assert not file.exists()
 
 

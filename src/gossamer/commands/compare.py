@@ -332,11 +332,11 @@ def _suitable(base: Recipe) -> list[str]:
 
 
 def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = False) -> None:
-    """Compare four methods with one worker alone on the included text; takes about five minutes.
+    """Compare four methods with one worker alone on the included text; takes five to ten minutes.
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
-    model of 1.5 billion parameters on links of 4 Gbit/s. The worker alone takes twice as many
-    steps, and the table shows how soon each method reaches its final loss.
+    model of 1.5 billion parameters on links of 4 Gbit/s. The worker alone takes three times as
+    many steps, and the table shows how soon each method reaches its final loss.
 
     Examples:
 

@@ -11,16 +11,16 @@ from gossamer.report.comparison import ALONE, ComparedRun, key_of
 from gossamer.training.stacked_moments import refuse_unbatched
 
 RATE_KEYS = ("train.learning_rate", "method.outer_learning_rate", "method.outer_momentum")
-# Of each row the values of `RATE_KEYS` that it has. `benchmarks/demo.py` compares them with others.
+# Of each row the values of `RATE_KEYS` that it has; `benchmarks/demo.py` finds them.
 RATES: dict[str, tuple[float, ...]] = {
-    ALONE: (6e-3,),
-    "diloco": (8e-3, 0.8, 0.8),
-    "GlobalM1LocalM2": (8e-3, 0.8, 0.8),
-    "gasloc": (8e-3, 0.8, 0.8),
-    "decoupled_diloco": (8e-3, 0.8, 0.8),
+    ALONE: (2e-3,),
+    "diloco": (5.92e-3, 0.7, 0.9),
+    "decoupled_diloco": (3.5e-3, 0.7, 0.9),  # the slowest to simulate, so it is not begun last
+    "GlobalM1LocalM2": (4.55e-3, 0.7, 0.9),
+    "gasloc": (5.92e-3, 0.7, 0.9),
 }
 # With equally many steps, the worker alone would set a target that is easy to reach.
-_ALONE_LONGER = 2
+ALONE_LONGER = 3
 
 
 def demo_runs(
@@ -40,7 +40,7 @@ def demo_runs(
         changes = [by_key.get(key, f"{key}={value}") for key, value in own]
         written = label
         if label == ALONE:
-            changes.append(f"train.rounds={_ALONE_LONGER * base.train.rounds}")
+            changes.append(f"train.rounds={ALONE_LONGER * base.train.rounds}")
         elif "run.batched" not in by_key and _can_batch(base):
             changes.append("run.batched=true")
         if label == "decoupled_diloco":  # as in its paper: a single syncer's link would be too slow

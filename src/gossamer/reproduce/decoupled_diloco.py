@@ -16,12 +16,7 @@ _UNEQUAL = {
         "timing.jitter=0.1",
     )
 }
-_QUORUMS = (
-    Entrant("one report and a grace window", _DECOUPLED.label, by_tokens=True),
-    Entrant("all eight reports", _DECOUPLED.label, ("method.quorum=8",)),
-    Entrant("one report", _DECOUPLED.label, ("method.grace=0",), by_tokens=True),
-    Entrant(ALONE.label),
-)
+_ENTRANTS = (Entrant(_DECOUPLED.label, by_tokens=True), Entrant(ALONE.label))
 
 _MERGES = (
     Contender("mean", "decoupled_diloco:merge=average", OUTER),
@@ -36,14 +31,14 @@ TABLES = (
     ),
     PublishedTable(
         "decoupled-text/unequal",
-        "the same with unequal hardware, for three rules of waiting",
-        "an hour more",
-        Races(_EQUAL, _UNEQUAL, _QUORUMS),
+        "the same with unequal hardware, at equal time",
+        "20 minutes more",
+        Races(_EQUAL, _UNEQUAL, _ENTRANTS),
     ),
     PublishedTable(
         "decoupled-text/merge",
         "merging by directions and lengths (RDA) against the mean, with 16 learners",
         "two hours",
-        long_contest(_SIXTEEN, _MERGES),
+        long_contest(_SIXTEEN, _MERGES, num_tries=4),
     ),
 )

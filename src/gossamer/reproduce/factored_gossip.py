@@ -5,7 +5,6 @@ from __future__ import annotations
 from gossamer.methods import build_method
 from gossamer.reproduce.disagreement import Disagreement
 from gossamer.reproduce.findings import (
-    Contest,
     Findings,
     Order,
     PaperSetting,
@@ -88,25 +87,6 @@ def _failures_table(order: Order) -> list[Findings]:
     return [Findings(title, ("method", "never", "in 5 % of exchanges"), rows, (remark,))]
 
 
-# The paper has DiLoCo's outer settings throughout, and does not tune them. So strong a momentum
-# lengthens steps, and smaller learning rates suit it.
-_OUTER = (("outer_learning_rate=0.7,outer_momentum=0.9", -3),)
-_CONTENDERS = (
-    Contender("DiLoCo", "diloco", _OUTER),
-    Contender("GlobalM1LocalM2", "GlobalM1LocalM2", _OUTER),
-    Contender("LocalM1M2", "LocalM1M2", _OUTER),
-    Contender("GlobalM1", "GlobalM1", _OUTER),
-    Contender("subset", "GlobalM1LocalM2-subset:mix2_subset=embedding+head", _OUTER),
-)
-_PERPLEXITIES = {
-    "DiLoCo": 18.65,
-    "GlobalM1LocalM2": 18.80,
-    "subset": 19.15,
-    "LocalM1M2": 19.37,
-    "GlobalM1": 19.42,
-}
-_SETTINGS = (PaperSetting(8, 30, _PERPLEXITIES), PaperSetting(8, 60), PaperSetting(16, 30))
-
 _VARIANTS = (
     Contender("GlobalM1LocalM2", "GlobalM1LocalM2", OUTER),
     # 46 % of the recipe's parameters; the paper's subset is 43 % of its model.
@@ -115,6 +95,13 @@ _VARIANTS = (
     Contender("GlobalM1", "GlobalM1", OUTER),
 )
 _NO_MIX1 = Contender("without Mix1", "factored_gossip:mix1=none,mix2=pair", OUTER)
+_PERPLEXITIES = {
+    "DiLoCo": 18.65,
+    "GlobalM1LocalM2": 18.80,
+    "subset": 19.15,
+    "LocalM1M2": 19.37,
+    "GlobalM1": 19.42,
+}
 _ORDER = long_contest(
     PaperSetting(8, 30, _PERPLEXITIES, ("measure.every=1",)),  # a spike may last one round
     (DILOCO, *_VARIANTS, _NO_MIX1, ALONE),
@@ -126,8 +113,11 @@ _SLOW_LINKS = {
         "timing.payload_dtype=fp32",
         "timing.step_time=15.7s",
         "network.bandwidth=200Mbit/s",
+        "measure.every=4",
     )
 }
+# LocalM1M2 is left out: it has the utilisation of GlobalM1LocalM2, so equal steps compare the two.
+_ENTRANTS = [Entrant(label) for label in ("GlobalM1LocalM2", "subset", "GlobalM1", ALONE.label)]
 
 TABLES = (
     PublishedTable(
@@ -144,20 +134,20 @@ TABLES = (
     ),
     PublishedTable(
         "factored-gossip/order",
-        "loss of the five variants, and how the gaps grow with H and M",
-        "half an hour for each of three settings",
-        Contest("paper-text", _SETTINGS, _CONTENDERS),
+        "loss of the five variants, and without Mix1, at equal steps",
+        "two hours",
+        _ORDER,
     ),
     PublishedTable(
         "factored-gossip/equal-time",
-        "their loss at equal time, with outer settings that suit the run",
-        "three hours",
-        Races(_ORDER, _SLOW_LINKS, [Entrant(one.label) for one in (*_VARIANTS, ALONE)]),
+        "their loss at equal time",
+        "an hour more",
+        Races(_ORDER, _SLOW_LINKS, _ENTRANTS),
     ),
     PublishedTable(
         "factored-gossip/disagreement",
         "whether the JS distance follows spikes of the loss, and which blocks cause it",
-        "no time after equal-time",
+        "no time more",
         Disagreement(_ORDER, "GlobalM1"),
     ),
 )

@@ -123,7 +123,7 @@ class Contest:
 
     Args:
         recipe: the name of a shipped one.
-        metric, tuning_seeds, seeds: see `TunedComparison`.
+        metric, num_tries, tuning_seeds, seeds: see `TunedComparison`.
     """
 
     recipe: str
@@ -132,6 +132,7 @@ class Contest:
     metric: str = "eval_loss"
     tuning_seeds: int = 3
     seeds: int = 5
+    num_tries: int = 6
 
     def __call__(self, order: Order) -> list[Findings]:
         """Return a table for each setting, after simulating the missing runs."""
@@ -151,6 +152,7 @@ class Contest:
                 self.contenders,
                 order.results,
                 metric=self.metric,
+                num_tries=self.num_tries,
                 tuning_seeds=self.tuning_seeds,
                 seeds=self.seeds,
             )
@@ -158,9 +160,11 @@ class Contest:
         ]
 
 
-def long_contest(setting: PaperSetting, contenders: Sequence[Contender]) -> Contest:
+def long_contest(
+    setting: PaperSetting, contenders: Sequence[Contender], num_tries: int = 6
+) -> Contest:
     """Return a contest on the text recipe that learns, with the fewer seeds that its runs allow."""
-    return Contest(RECIPE, (setting,), contenders, tuning_seeds=1, seeds=3)
+    return Contest(RECIPE, (setting,), contenders, tuning_seeds=1, seeds=3, num_tries=num_tries)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ import numpy as np
 
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.reproduce.findings import (
-    Contest,
     Findings,
     Order,
     PaperSetting,
@@ -61,43 +60,18 @@ def _graphs_table(order: Order) -> list[Findings]:
     return [Findings(title, headings, tuple(rows), (remark,))]
 
 
-# Both ends of the ridge of good choices in the paper's figure 8, and a weak momentum, which suits
-# short runs. A strong one lengthens steps, so that smaller learning rates suit it.
-_NESTEROV = (
-    ("outer_learning_rate=0.9,outer_momentum=0.6", -2),
-    ("outer_learning_rate=1.0,outer_momentum=0.2", 1),
-)
-_OF_DISAGREEMENT = (("", 1), ("outer_learning_rate=0.8,outer_momentum=0.5", 0))
-
-_MANY_STEPS = (
-    Contender("DiLoCo", "diloco", _NESTEROV),
-    Contender("Local-DAdam 2-Peer", "local_dadam", _OF_DISAGREEMENT),
-    Contender("GASLoC 2-Peer", "gasloc", _NESTEROV),
-    Contender("GASLoC 1-Peer", "gasloc:topology=random_pairs", _NESTEROV),
-)
-_LOSSES = {
-    8: {"DiLoCo": 3.30, "GASLoC 2-Peer": 3.32, "GASLoC 1-Peer": 3.34, "Local-DAdam 2-Peer": 3.48},
-    16: {"DiLoCo": 3.40, "GASLoC 2-Peer": 3.45, "GASLoC 1-Peer": 3.49, "Local-DAdam 2-Peer": 3.66},
-}
-
-_ONE_STEP = (
-    Contender("GASLoC 2-Peer", "gasloc", _NESTEROV),
-    Contender("GASLoC 1-Peer", "gasloc:topology=random_pairs", _NESTEROV),
-    Contender("GASLoC ring", "gasloc:topology=ring", _NESTEROV),
-    Contender("DAdam 2-Peer", "dadam"),
-    Contender("D-SGD 2-Peer", "dsgd:topology=random_ring"),
-    Contender("SGP", "sgp"),
-)
-_ONE_STEP_LOSSES = {
-    "GASLoC 2-Peer": 3.19,
-    "GASLoC 1-Peer": 3.20,
-    "GASLoC ring": 3.40,
-    "DAdam 2-Peer": 3.25,
-}
-
 _TWO_PEERS = Contender("GASLoC 2-Peer", "gasloc", OUTER)
 _ONE_PEER = Contender("GASLoC 1-Peer", "gasloc:topology=random_pairs", OUTER)
-_MAIN = long_contest(PaperSetting(8, 30, _LOSSES[8]), (DILOCO, _TWO_PEERS, _ONE_PEER, ALONE))
+# Its outer step acts on the disagreement alone, so DiLoCo's settings do not suit it.
+_OF_DISAGREEMENT = (
+    ("", 1),
+    ("outer_learning_rate=0.8,outer_momentum=0.5", 0),
+    ("outer_learning_rate=0.5,outer_momentum=0.2", 0),
+)
+_LOSSES = {"DiLoCo": 3.30, "GASLoC 2-Peer": 3.32, "GASLoC 1-Peer": 3.34, "Local-DAdam 2-Peer": 3.48}
+_SETTING = PaperSetting(8, 30, _LOSSES)
+_MAIN = (DILOCO, _TWO_PEERS, _ONE_PEER, ALONE)
+_LOCAL_DADAM = Contender("Local-DAdam 2-Peer", "local_dadam", _OF_DISAGREEMENT)
 
 # As in section 4.2, where the model takes the time of three steps over a link of 1 Gbit/s.
 _SLOW_LINKS = {
@@ -115,6 +89,22 @@ _BY_TIME = (
     Entrant(ALONE.label),
 )
 
+_DECENTRALISED = (
+    _TWO_PEERS,
+    Contender("DAdam 2-Peer", "dadam"),
+    _ONE_PEER,
+    Contender("GASLoC ring", "gasloc:topology=ring", OUTER),
+    Contender("D-SGD 2-Peer", "dsgd:topology=random_ring"),
+    Contender("SGP", "sgp"),
+)
+_ONE_STEP_LOSSES = {
+    "GASLoC 2-Peer": 3.19,
+    "GASLoC 1-Peer": 3.20,
+    "GASLoC ring": 3.40,
+    "DAdam 2-Peer": 3.25,
+}
+_ONE_STEP = PaperSetting(8, 1, _ONE_STEP_LOSSES, ("measure.every=0",))
+
 TABLES = (
     PublishedTable(
         "gasloc/graphs", "mean Laplacians of the random graphs", "5 seconds", _graphs_table
@@ -123,30 +113,18 @@ TABLES = (
         "gasloc/slow-link",
         "loss beside DiLoCo at equal time, where one link has 10 or 20 % of the rate",
         "two hours",
-        Races(_MAIN, _SLOW_LINKS, _BY_TIME),
+        Races(long_contest(_SETTING, _MAIN), _SLOW_LINKS, _BY_TIME),
     ),
     PublishedTable(
         "gasloc/many-steps",
-        "loss with H = 30 and 50 beside DiLoCo and Local-DAdam",
-        "half an hour for each of three settings",
-        Contest(
-            "paper-text",
-            (
-                PaperSetting(8, 30, _LOSSES[8]),
-                PaperSetting(16, 30, _LOSSES[16]),
-                PaperSetting(8, 50),
-            ),
-            _MANY_STEPS,
-        ),
+        "loss with H = 30 beside DiLoCo and Local-DAdam, at equal steps",
+        "20 minutes more",
+        long_contest(_SETTING, (*_MAIN, _LOCAL_DADAM)),
     ),
     PublishedTable(
         "gasloc/one-step",
         "loss with H = 1 beside other decentralised methods",
-        "an hour",
-        Contest(
-            "paper-text",
-            (PaperSetting(8, 1, _ONE_STEP_LOSSES),),
-            _ONE_STEP,
-        ),
+        "five hours",
+        long_contest(_ONE_STEP, _DECENTRALISED),
     ),
 )

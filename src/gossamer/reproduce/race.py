@@ -67,7 +67,7 @@ class Race:
     its time and not its loss.
 
     Args:
-        conditions: KEY=VALUE for the sections `network` and `timing`.
+        conditions: KEY=VALUE for the sections `network`, `timing` and `measure`.
     """
 
     comparison: TunedComparison
