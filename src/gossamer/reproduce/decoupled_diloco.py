@@ -39,6 +39,6 @@ TABLES = (
         "decoupled-text/merge",
         "merging by directions and lengths (RDA) against the mean, with 16 learners",
         "two hours",
-        long_contest(_SIXTEEN, _MERGES, num_tries=4),
+        long_contest(_SIXTEEN, _MERGES),
     ),
 )

@@ -123,7 +123,7 @@ class Contest:
 
     Args:
         recipe: the name of a shipped one.
-        metric, num_tries, tuning_seeds, seeds: see `TunedComparison`.
+        metric, tuning_seeds, seeds: see `TunedComparison`.
     """
 
     recipe: str
@@ -132,7 +132,6 @@ class Contest:
     metric: str = "eval_loss"
     tuning_seeds: int = 3
     seeds: int = 5
-    num_tries: int = 6
 
     def __call__(self, order: Order) -> list[Findings]:
         """Return a table for each setting, after simulating the missing runs."""
@@ -152,7 +151,6 @@ class Contest:
                 self.contenders,
                 order.results,
                 metric=self.metric,
-                num_tries=self.num_tries,
                 tuning_seeds=self.tuning_seeds,
                 seeds=self.seeds,
             )
@@ -160,11 +158,9 @@ class Contest:
         ]
 
 
-def long_contest(
-    setting: PaperSetting, contenders: Sequence[Contender], num_tries: int = 6
-) -> Contest:
+def long_contest(setting: PaperSetting, contenders: Sequence[Contender]) -> Contest:
     """Return a contest on the text recipe that learns, with the fewer seeds that its runs allow."""
-    return Contest(RECIPE, (setting,), contenders, tuning_seeds=1, seeds=3, num_tries=num_tries)
+    return Contest(RECIPE, (setting,), contenders, tuning_seeds=1, seeds=3)
 
 
 @dataclass(frozen=True)
