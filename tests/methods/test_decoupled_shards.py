@@ -26,6 +26,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import mean, run, total
+from harnesses.listeners import Warnings
 
 STEADY = Timing(step_time=1.0)
 H, M = 6, 3
@@ -159,3 +160,30 @@ def test_a_resumed_syncer_tells_of_what_it_has_merged_for_another() -> None:
 def test_there_are_no_more_syncers_than_learners_to_divide() -> None:
     with pytest.raises(ConfigError, match="syncers: at most 3, the workers"):
         sharded(DecoupledDiLoCo(**{**SHARDED, "syncers": 4}), rounds=1)
+
+
+def with_a_narrow_link(settings: dict[str, Any], rate: str, **more: Any) -> SimulationResult:
+    """Run with a slow link at the site of learner 1."""
+    narrow = {"worker": M + 1 if "syncers" in settings else 1, "bandwidth": rate}
+    network = Network(bandwidth="10Gbit/s", deadline="10s", workers=(narrow,))
+    return sharded(DecoupledDiLoCo(**settings), rounds=8, network=network, **more)
+
+
+@pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
+def test_an_answer_that_is_late_is_not_taken_for_damaged(settings: dict[str, Any]) -> None:
+    """It comes while the next fragment is pulled, which has another size."""
+    result = with_a_narrow_link(settings, "3kbit/s")
+    assert mean(result, "merged_learners") < M
+    assert total(result, "damaged_letters") == 0
+
+
+@pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
+def test_a_learner_that_is_always_late_for_a_fragment_names_a_remedy_that_works(
+    settings: dict[str, Any],
+) -> None:
+    late, mended = Warnings(), Warnings()
+    with_a_narrow_link(settings, "6kbit/s", listener=late)
+    (line,) = [line for line in late.said if line.startswith("worker 1 ")]
+    assert "too late for the last 4 merges of fragment" in line and "method.due_steps" in line
+    result = with_a_narrow_link({**settings, "due_steps": 5}, "6kbit/s", listener=mended)
+    assert (mended.said, mean(result, "merged_learners")) == ([], M)

@@ -106,7 +106,8 @@ async def all_reduce_until_complete(
         step: position in the round, where a round has several.
         fragment: which one `values` are, where a vector is averaged in fragments.
         parts: see `Coding`.
-        again, flag: see `all_reduce_mean`.
+        again: see `all_reduce_mean`.
+        flag: likewise.
         coding: in place of the method's codec.
         is_finite: the caller has checked that `values` are.
 

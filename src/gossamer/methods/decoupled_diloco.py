@@ -403,7 +403,8 @@ class DecoupledDiLoCo(Method):
                 continue
             part = fragments[due]
             learners = await reports.gather(step, grace=self.grace)
-            answers = await reports.pull(learners, step, due, partial(shards.answer, part=part))
+            take = partial(shards.answer, part=part, step=step)
+            answers = await reports.pull(learners, step, due, take)
             if shards.is_outdated(part, answers, self.inner_steps):
                 received = await self._restore(ctx, shards, reports, part, answers)
                 if received is None:
@@ -714,7 +715,9 @@ class _Learner:
             ctx.record("discarded_tokens", float(int(state.tokens[p]) - merged))
             ctx.encoding.settle(str(p), is_merged=merged > 0)
             if merged:
-                self.unmerged.merged()
+                self.unmerged.merged(p)
+            else:
+                self.unmerged.missed(p)
             self.merges.merged(self.syncers_of(part))
             state.versions[p] = version
             state.steps[p] = state.tokens[p] = 0

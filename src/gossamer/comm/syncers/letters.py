@@ -223,10 +223,14 @@ async def newest_vector(
     part: int = 0,
     coding: Coding | None = None,
     within: range = COUNTS,
+    step: int | None = None,
 ) -> Letter | None:
-    """Take the newest letter as `newest` does, and check and decode it by `ctx.compute`."""
+    """Take the newest letter as `newest` does, and check and decode it by `ctx.compute`.
+
+    With a `step`, a letter of another step is dropped unread: it may rightly have another size.
+    """
     letter = ctx.poll(src, kind, part)
-    if letter is None:
+    if letter is None or step not in (None, letter.step):
         return None
     try:
         _check_note(letter, kind, numbers, within)

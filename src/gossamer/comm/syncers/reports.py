@@ -61,18 +61,33 @@ def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
 
 
 class Unmerged:
-    """Warns once if a learner trains, but none of its work is merged."""
+    """Warns once if a learner trains, but none of its work is merged, or none on a fragment."""
 
     def __init__(self, ctx: LetterContext) -> None:
         self._ctx = ctx
         self._rounds = 0
         self._since_s = ctx.now()
         self._was_merged = False
+        self._missed: dict[int, tuple[int, float]] = {}  # by fragment: merges in a row, since when
 
-    def merged(self) -> None:
-        """Note the arrival of an update that includes this learner's work."""
+    def merged(self, part: int = 0) -> None:
+        """Note the arrival of a fragment's update that includes this learner's work."""
         self._rounds = 0
         self._was_merged = True
+        self._missed.pop(part, None)
+
+    def missed(self, part: int) -> None:
+        """Note an update without this learner's work; warn if only some fragments have it."""
+        ctx = self._ctx
+        count, since_s = self._missed.get(part, (0, ctx.now()))
+        self._missed[part] = (count + 1, since_s)
+        is_in_others = self._was_merged and self._rounds <= 1
+        if is_in_others and count >= _ROUNDS_UNMERGED and ctx.now() - since_s > ctx.deadline:
+            ctx.warn_once(
+                "unmerged fragment",
+                f"worker {ctx.worker} was too late for the last {count + 1} merges of fragment "
+                f"{part}, so its work on it is lost. Set more method.due_steps, or a codec",
+            )
 
     def end_round(self, round_index: int) -> None:
         """Warn after some rounds and a deadline without a merge, or at the end without any."""

@@ -133,10 +133,10 @@ class ByFragment:
         """Return the learners that this syncer sends its merges to."""
         return tuple(sorted({*self._ctx.connected(), *self._ctx.joining()}))
 
-    async def answer(self, learner: int, part: Fragment) -> Letter | None:
-        """Take a learner's newest answer to a pull, if one has come."""
+    async def answer(self, learner: int, part: Fragment, step: int | None = None) -> Letter | None:
+        """Take a learner's answer to the pull of a global step, if it has come."""
         like = self._state.point[: part.numel]
-        return await newest_vector(self._ctx, learner, "fragment", numbers=3, like=like)
+        return await newest_vector(self._ctx, learner, "fragment", numbers=3, like=like, step=step)
 
     async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
         """Return answers with outer gradients: the syncer's own value minus the learner's."""
@@ -266,15 +266,15 @@ class ByLearner(ByFragment):
 
     # ------------------------------------------------------------------------ what it merges itself
 
-    async def answer(self, learner: int, part: Fragment) -> Letter | None:
+    async def answer(self, learner: int, part: Fragment, step: int | None = None) -> Letter | None:
         ctx = self._ctx
         home = in_charge(self._ctx, learner)
         if home == ctx.worker:
-            return await super().answer(learner, part)
+            return await super().answer(learner, part, step)
         like = self._state.point[: part.numel]
         coding = self._coding
         share = await newest_vector(
-            ctx, home, "share", numbers=5, like=like, part=learner, coding=coding
+            ctx, home, "share", numbers=5, like=like, part=learner, coding=coding, step=step
         )
         return None if share is None else replace(share, src=learner)
 
