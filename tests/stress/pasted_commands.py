@@ -154,7 +154,7 @@ SCENES = {
         sensitivity runs/demo-1/GlobalM1LocalM2
         sensitivity demo-short --set method.name=GlobalM1 --rounds 3 --out subset.toml
         demo --set network.bandwidth=1Gbit/s --out runs/slow-links
-        compare demo --method diloco --method GlobalM1
+        compare demo --method diloco --method GlobalM1 --set run.batched=true
         compare demo-short --method factored_gossip:mix2=pair,mix2_subset=embedding+head
         plan time demo --set network.bandwidth=1Gbit/s --method diloco
     """,

@@ -216,15 +216,19 @@ def read_records(folders: Sequence[Path]) -> list[Record]:
     for path, record in found.items():
         paths.setdefault(record.label, []).append(path)
     records = [
-        replace(r, label=f"{r.label} ({printable(_short(path, paths[r.label]))})")
-        if len(paths[r.label]) > 1
-        else r
-        for path, r in found.items()
+        replace(r, label=_told_apart(r.label, path, paths[r.label])) for path, r in found.items()
     ]
     if len({record.is_real for record in records}) > 1:  # times that do not compare
         return records
     rows = with_equal_time([r.row for r in records], [r.of("measure") for r in records])
     return [replace(record, row=row) for record, row in zip(records, rows, strict=True)]
+
+
+def _told_apart(label: str, path: Path, paths: Sequence[Path]) -> str:
+    """Return a run's label, with the end of its path if other runs have that label too."""
+    if len(paths) == 1:
+        return label
+    return f"{label} ({printable(_short(path, paths)).removeprefix(f'{label}-')})"
 
 
 def _short(path: Path, paths: Sequence[Path]) -> str:
