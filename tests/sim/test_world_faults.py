@@ -121,6 +121,18 @@ def test_all_crashing_is_a_typed_failure():
         run(DiLoCo(inner_steps=4), faults=faults)
 
 
+def test_random_crashes_do_not_keep_a_run_going_whose_state_is_lost():
+    class Impatient(NullListener):
+        def on_event(self, kind, fields):
+            assert fields.get("time_s", 0) < 10_000, "the simulation does not end"
+
+    together = [CrashAt(worker=w, start=15.0, return_after=5.0) for w in range(4)]
+    faults = Faults(crashes=together, crash_rate=10, mean_downtime=5.0)
+    with pytest.raises(RunFailed, match=r"all workers are lost .* run\.checkpoint_every"):
+        run(DiLoCo(inner_steps=4), faults=faults, listener=Impatient())
+    assert run(DiLoCo(inner_steps=4), faults=faults, checkpoint_every=1).workers
+
+
 def test_all_leaving_in_order_is_the_same_typed_failure():
     faults = Faults(leaves=[LeaveAt(worker=w, start=5.0 + w) for w in range(4)])
     with pytest.raises(RunFailed, match=r"all workers are lost .* ended in order after"):

@@ -102,6 +102,22 @@ class Simulation:
                 f"{note_of(self.state.membership)}"
             ) from None
 
+    def _check_state_is_left(self) -> None:
+        """Raise `RunFailed` where neither a process nor a disk has the run's state any more.
+
+        That need not be a deadlock: random crashes keep the clock going for ever.
+        """
+        run = self.state
+        membership = run.membership
+        if membership.phase != "gathering" or not membership.history:
+            return
+        is_saved = any(disk.offer(membership.run_id).numbers for disk in run.disks)
+        if not (run.in_method or run.finished or is_saved):
+            raise RunFailed(
+                f"all workers are lost by {run.loop.time():.1f} s, and none has a checkpoint to "
+                f"continue from: set run.checkpoint_every, or fewer crashes"
+            )
+
     async def _main(self) -> None:
         tasks = [
             self.state.loop.create_task(self._run_processes(worker), name=f"worker-{worker}")
@@ -164,6 +180,7 @@ class Simulation:
             return None
         self._ending.end_if_all_done()
         await sleep_until_ns(absence.return_ns)
+        self._check_state_is_left()
         self._boundaries.abandon_checkpoints()
         del self.state.absences[worker]
         self.state.messages.revive(worker)
