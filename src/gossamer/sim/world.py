@@ -105,10 +105,12 @@ class Simulation:
     def _check_state_is_left(self) -> None:
         """Raise `RunFailed` where neither a process nor a disk has the run's state any more.
 
-        That need not be a deadlock: random crashes keep the clock going for ever.
+        Random crashes keep the clock going for ever; without them this is a deadlock.
         """
         run = self.state
         membership = run.membership
+        if not run.settings.faults.crash_rate:
+            return
         if membership.phase != "gathering" or not membership.history:
             return
         is_saved = any(disk.offer(membership.run_id).numbers for disk in run.disks)
