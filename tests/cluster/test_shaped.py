@@ -6,6 +6,7 @@ Hosts are network namespaces; where there can be none, these tests are skipped w
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 
 MBIT = 10.0
 INNER_STEPS, STEP_TIME_S = 4, 0.1
+HEARTBEATS_BYTES_PER_S = 20_000  # at most; a slow machine sends them for longer
 
 
 def steady_utilization(worker: Process) -> float:
@@ -43,9 +45,11 @@ def test_a_run_on_thin_links_takes_what_its_bytes_take(forge: Forge, tmp_path: P
         "rounds": 4, "hidden": 13_500, "step_time_s": STEP_TIME_S, "checkpoint_every": 0,
     }  # fmt: skip
     with shaped_hosts(4, mbit=MBIT) as hosts:
+        began = time.monotonic()
         run = Cluster(forge, tmp_path, hosts, **options)
         run.start_all()
         ends = run.finish()
+        heartbeats = HEARTBEATS_BYTES_PER_S * (time.monotonic() - began)
         measured = sum(map(steady_utilization, run.workers.values())) / 4
         sent = [hosts.sent_bytes(worker) for worker in range(4)]
     job = run.job
@@ -58,7 +62,7 @@ def test_a_run_on_thin_links_takes_what_its_bytes_take(forge: Forge, tmp_path: P
     for worker, end in ends.items():
         assert end["parameters"] == bytes(predicted.parameters[worker].numpy()).hex()
         payload = end["summary"]["bytes_sent"]
-        assert payload < sent[worker] < 1.15 * payload  # headers, TLS, acknowledgements, control
+        assert payload < sent[worker] < 1.1 * payload + heartbeats  # headers, TLS and so on
 
 
 def test_a_worker_whose_cable_was_out_comes_back(forge: Forge, tmp_path: Path) -> None:
