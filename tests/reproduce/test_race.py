@@ -56,6 +56,12 @@ def test_each_entrant_gets_the_rounds_that_fit_into_the_first_ones_time(tmp_path
     assert overlaps.difference is not None and overlaps.difference.mean < 0
     assert overlaps.reached is not None and 0.2 < overlaps.reached.mean < 0.9
 
+    variant = Entrant("overlaps", changes=SLOW)  # slower than the first, by its own settings
+    at_equal_tokens = Race(tuned, (), [variant])
+    run_comparison(at_equal_tokens, 1, StopFlag())
+    _, slower = at_equal_tokens.placings()
+    assert slower.rounds == 3 and slower.time > 2
+
 
 @pytest.mark.parametrize(
     "name", [n for n, table in TABLES.items() if isinstance(table.make, Races)]

@@ -203,3 +203,14 @@ def test_results_that_a_person_has_joined_are_read(tmp_path: Path) -> None:
     path.write_text(path.read_text().replace("\n", "\n\n"), "utf-8-sig", newline="\r\n")
     again = Results(path)
     assert [again._rows[row["key"]] for row in rows] == rows
+
+
+def test_one_worker_with_all_batches_sees_the_samples_of_all(tmp_path: Path) -> None:
+    contenders = (
+        Contender("all", "data_parallel"),
+        Contender("in one", "local_sgd", is_alone=True, has_all_batches=True),
+        Contender("alone", "local_sgd", is_alone=True),
+    )
+    runs = comparison(tmp_path / "none", *contenders, recipe=recipe(batch_size=3)).ready()
+    sizes = {run.label: (run.recipe.train.workers, run.recipe.train.batch_size) for run in runs}
+    assert sizes == {"all": (2, 3), "in one": (1, 6), "alone": (1, 3)}

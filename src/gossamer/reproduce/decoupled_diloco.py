@@ -1,4 +1,4 @@
-"""Decoupled DiLoCo (arXiv:2604.21428): losses with unequal hardware, and with both merges."""
+"""Decoupled DiLoCo (arXiv:2604.21428): losses with unequal hardware, and of its variants."""
 
 from __future__ import annotations
 
@@ -8,7 +8,15 @@ from gossamer.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 
 _DECOUPLED = Contender("Decoupled DiLoCo", "decoupled_diloco", OUTER)
-_EQUAL = long_contest(PaperSetting(8, 30), (DILOCO, _DECOUPLED, ALONE))
+_EIGHT = PaperSetting(8, 30)
+_EQUAL = (DILOCO, _DECOUPLED, ALONE)
+_DATA_PARALLEL = Contender("data parallel", "local_sgd", is_alone=True, has_all_batches=True)
+
+
+def _variant(label: str, *changes: str, by_tokens: bool = False) -> Entrant:
+    """Return Decoupled DiLoCo with its best try and other settings."""
+    return Entrant(label, _DECOUPLED.label, changes, by_tokens)
+
 
 _UNEQUAL = {
     "Four of eight learners at 82 % of the speed, steps that vary by 10 %, at equal time": (
@@ -16,7 +24,19 @@ _UNEQUAL = {
         "timing.jitter=0.1",
     )
 }
-_ENTRANTS = (Entrant(_DECOUPLED.label, by_tokens=True), Entrant(ALONE.label))
+_RULES_OF_WAITING = (
+    _variant(_DECOUPLED.label, by_tokens=True),
+    _variant("the same without a grace window", "method.grace=0", by_tokens=True),
+    _variant("the same, waiting for all eight", "method.quorum=8"),
+)
+
+_CRASHES = "faults.crash_rate=2", "faults.mean_downtime=60s"  # about 15 in a run
+_VARIANTS = (
+    *(_variant(f"{bits}-bit values", f"method.codec=int{bits}") for bits in (4, 2, 1)),
+    _variant("crashes", *_CRASHES, by_tokens=True),
+    _variant("a length for each row", "method.merge_norm=row"),
+    _variant("half of its own values kept", "method.blend=0.5"),
+)
 
 _MERGES = (
     Contender("mean", "decoupled_diloco:merge=average", OUTER),
@@ -27,13 +47,22 @@ _SIXTEEN = PaperSetting(16, 30, changes=("train.batch_size=1",))  # as many toke
 # Not under the paper's own name, which stands for the tables that take minutes.
 TABLES = (
     PublishedTable(
-        "decoupled-text/loss", "loss beside DiLoCo, with equal hardware", "an hour", _EQUAL
+        "decoupled-text/loss",
+        "loss beside DiLoCo and data parallel, with equal hardware",
+        "an hour and a half",
+        long_contest(_EIGHT, (*_EQUAL, _DATA_PARALLEL)),
     ),
     PublishedTable(
         "decoupled-text/unequal",
-        "the same with unequal hardware, at equal time",
-        "20 minutes more",
-        Races(_EQUAL, _UNEQUAL, _ENTRANTS),
+        "loss with unequal hardware and three rules of waiting, at equal time",
+        "an hour more",
+        Races(long_contest(_EIGHT, _EQUAL), _UNEQUAL, (*_RULES_OF_WAITING, Entrant(ALONE.label))),
+    ),
+    PublishedTable(
+        "decoupled-text/variants",
+        "loss with fewer bits, crashing learners and other settings",
+        "an hour more",
+        Races(long_contest(_EIGHT, (_DECOUPLED,)), {"At equal tokens": ()}, _VARIANTS),
     ),
     PublishedTable(
         "decoupled-text/merge",

@@ -67,7 +67,8 @@ class Race:
     its time and not its loss.
 
     Args:
-        conditions: KEY=VALUE for the sections `network`, `timing` and `measure`.
+        conditions: KEY=VALUE for the sections `network`, `timing` and `measure`. Without any,
+            the entrants keep their rounds, and so are compared at equal tokens.
     """
 
     comparison: TunedComparison
@@ -148,7 +149,9 @@ class Race:
         recipe = with_changes(tuned, [workers, *self.conditions, *entrant.changes])
         if tuned.train.workers == 1:
             recipe = with_one_worker(recipe)
-        rounds = max(1, round(self._time_s / _round_s(recipe, by_tokens=entrant.by_tokens)))
+        rounds = tuned.train.rounds
+        if self.conditions:
+            rounds = max(1, round(self._time_s / _round_s(recipe, by_tokens=entrant.by_tokens)))
         return _with_rounds(recipe, rounds, by_tokens=entrant.by_tokens)
 
     def _losses(self, runs: Sequence[PlannedRun]) -> list[float]:

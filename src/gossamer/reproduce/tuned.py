@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
-from gossamer.recipe.loading import Recipe, variant, with_one_worker
+from gossamer.recipe.loading import Recipe, variant, with_changes, with_one_worker
 from gossamer.recipe.validation import prepare
 from gossamer.report.statistics import SeedMean
 from gossamer.reproduce.results import (
@@ -39,12 +39,15 @@ class Contender:
         outer: outer settings to choose from, each as key=value,... and the number of `RATE_STEP`s
             by which the learning rate that suits it is expected to differ from the recipe's.
         is_alone: it is run with one worker.
+        has_all_batches: its batch is as large as those of all workers together. Alone, that is
+            data parallel training, and many times faster to simulate.
     """
 
     label: str
     written: str
     outer: tuple[tuple[str, int], ...] = (("", 0),)
     is_alone: bool = False
+    has_all_batches: bool = False
 
 
 @dataclass(frozen=True, order=True)
@@ -183,6 +186,9 @@ class TunedComparison:
         name, _, settings = contender.written.partition(":")
         settings = ",".join(filter(None, (settings, contender.outer[one.outer][0])))
         recipe = variant(self.recipe, f"{name}:{settings}")
+        if contender.has_all_batches:
+            size = recipe.train.batch_size * recipe.train.workers
+            recipe = with_changes(recipe, [f"train.batch_size={size}"])
         if contender.is_alone:
             recipe = with_one_worker(recipe)
         if seed >= _TUNING_SEED:  # only the end of a try counts
