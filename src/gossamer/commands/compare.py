@@ -332,7 +332,7 @@ def _suitable(base: Recipe) -> list[str]:
 
 
 def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = False) -> None:
-    """Compare four methods with one worker alone on the included text; takes five to ten minutes.
+    """Compare four methods with one worker alone on the included text; takes about ten minutes.
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
     model of 1.5 billion parameters on links of 4 Gbit/s. The worker alone takes three times as
@@ -344,7 +344,7 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
 
         gossamer demo --set network.bandwidth=1Gbit/s --out runs/slow-links
     """
-    print_note("loading torch, then training one worker alone and four methods: a few minutes")
+    print_note("loading torch, then training one worker alone and four methods: about ten minutes")
     from gossamer.experiments.demo import demo_runs  # and torch with it, which alone takes seconds
     from gossamer.recipe.loading import load_recipe
     from gossamer.report.comparison import Comparison
