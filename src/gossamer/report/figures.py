@@ -60,6 +60,7 @@ _MARKERS = ("circle", "square", "triangle", "diamond", "inverted_triangle", "hex
 _END = 2 / 3  # of a curve's points are before its end
 _SPIKES = "jumps of "  # before the name of a run: its source of marks
 _SPANS_MAX = 20_000  # of a run's timeline: beyond that neighbours of a kind are drawn as one
+_ROUNDS_SHOWN = 12  # of a long timeline at first: a hundred of them blur into one colour
 
 
 class Zoom(NamedTuple):
@@ -84,6 +85,7 @@ class Plot:
             figure that have this name.
         zooms: by title; the first is shown at first.
         height: in pixels; None: the page's for a large figure, which depends on the screen.
+        note: a sentence below a figure without zooms.
     """
 
     name: str
@@ -93,6 +95,7 @@ class Plot:
     legend: Mapping[str, Look] = field(default_factory=dict)
     zooms: Mapping[str, Zoom] = field(default_factory=dict)
     height: int | None = None
+    note: str = ""
 
 
 def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
@@ -287,11 +290,18 @@ def timeline_plot(record: Record, name: str) -> Plot:
         }
     workers = sorted({span.worker for span in spans})
     label = f"{'' if record.is_real else 'virtual '}time ({unit.name})"
+    ends = [e["time_s"] / unit.size for e in record.of("activity") if e["worker"] in workers[:1]]
+    is_routine = record.state == "finished" and DEAD not in columns  # else its later rounds matter
+    is_cut = is_routine and len(ends) > 2 * _ROUNDS_SHOWN
+    note = f"The first {_ROUNDS_SHOWN} rounds. The button Reset shows all." if is_cut else ""
 
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, Range1d
 
         plot = _figure(x_axis_label=label, y_axis_label="worker")
+        if is_cut:
+            shown = ends[_ROUNDS_SHOWN - 1]
+            plot.x_range = Range1d(start=0, end=shown, reset_start=0, reset_end=end_s / unit.size)
         for activity, source in sources.items():
             plot.hbar(
                 y="worker",
@@ -313,8 +323,10 @@ def timeline_plot(record: Record, name: str) -> Plot:
         return plot
 
     about = f"Timeline of {len(workers)} workers against {label}: {', '.join(ACTIVITIES)}"
+    about += f". {note}" * is_cut
     legend = {activity: Look(_ACTIVITY_COLOURS[activity]) for activity in columns}
-    return Plot(name, columns, draw, about, legend, height=min(130 + 32 * len(workers), 900))
+    height = min(130 + 32 * len(workers), 900)
+    return Plot(name, columns, draw, about, legend, height=height, note=note)
 
 
 def exchange_plot(record: Record, name: str, look: Look) -> Plot:
