@@ -214,3 +214,13 @@ def test_one_worker_with_all_batches_sees_the_samples_of_all(tmp_path: Path) -> 
     runs = comparison(tmp_path / "none", *contenders, recipe=recipe(batch_size=3)).ready()
     sizes = {run.label: (run.recipe.train.workers, run.recipe.train.batch_size) for run in runs}
     assert sizes == {"all": (2, 3), "in one": (1, 6), "alone": (1, 3)}
+
+
+def test_a_damaged_line_of_results_is_named(tmp_path: Path) -> None:
+    path = tmp_path / "results.jsonl"
+    path.write_text('{"key": "a"}\n\n{"key": "b", "lab')
+    with pytest.raises(ConfigError, match=r"line 3 of .*delete it"):
+        Results(path)
+    path.write_text("a list of something else")
+    with pytest.raises(ConfigError, match=r"line 1 of .*name another file"):
+        Results(path)

@@ -87,9 +87,8 @@ def reproduce(
         tables = find_tables(table, known)
         if show and not results.exists():
             print_note(f"--results: no file {str(results)!r}, so no finished runs are shown")
-        # Planned tables save nothing, so Ctrl-C ends them at once.
-        is_planned = tables[0].name in planned
-        with nullcontext(StopFlag()) if is_planned else stopping_on_signals() as stop:
+        saves_nothing = show or tables[0].name in planned  # so Ctrl-C ends it at once
+        with nullcontext(StopFlag()) if saves_nothing else stopping_on_signals() as stop:
             order = Order(
                 Results(results),
                 recipe,
@@ -110,9 +109,10 @@ def reproduce(
 def _compute(tables: Iterable[PublishedTable], order: Order, *, announce: bool) -> list[Findings]:
     """Return the findings of all tables; with `announce`, print how long each will take."""
     found: list[Findings] = []
+    stored = "; stored runs are not repeated" if order.results.path.exists() else ""
     for table in tables:
         if announce:
-            print_note(f"{table.name}: takes {table.duration}")
+            print_note(f"{table.name}: takes {table.duration}{stored}")
         found += table.make(order)
     return found
 

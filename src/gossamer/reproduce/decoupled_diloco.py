@@ -55,13 +55,13 @@ TABLES = (
     PublishedTable(
         "decoupled-text/unequal",
         "loss with unequal hardware and three rules of waiting, at equal time",
-        "an hour more",
+        "an hour after decoupled-text/loss",
         Races(long_contest(_EIGHT, _EQUAL), _UNEQUAL, (*_RULES_OF_WAITING, Entrant(ALONE.label))),
     ),
     PublishedTable(
         "decoupled-text/variants",
         "loss with fewer bits, crashing learners and other settings",
-        "an hour more",
+        "an hour after decoupled-text/loss",
         Races(long_contest(_EIGHT, (_DECOUPLED,)), {"At equal tokens": ()}, _VARIANTS),
     ),
     PublishedTable(

@@ -141,13 +141,13 @@ TABLES = (
     PublishedTable(
         "factored-gossip/equal-time",
         "their loss at equal time",
-        "an hour more",
+        "an hour after factored-gossip/order",
         Races(_ORDER, _SLOW_LINKS, _ENTRANTS),
     ),
     PublishedTable(
         "factored-gossip/disagreement",
         "whether the JS distance follows spikes of the loss, and which blocks cause it",
-        "no time more",
+        "no time after factored-gossip/order",
         Disagreement(_ORDER, "GlobalM1"),
     ),
 )

@@ -204,8 +204,8 @@ def findings_of_race(race: Race, title: str) -> Findings:
     )
     remarks = [
         f"Each method has its best try and {race.comparison.seeds} fresh seeds. Times are shares "
-        f"of the first method's; 'reached' is when a method had that one's final loss. ± is half "
-        f"of the 95 % interval."
+        f"of the first method's; 'reached' is when a method had that one's final loss, if it "
+        f"did with every seed. ± is half of the 95 % interval."
     ]
     if left := race.num_runs - race.num_done + race.comparison.num_runs - race.comparison.num_done:
         remarks.append(f"Not finished: {left} runs are missing.")

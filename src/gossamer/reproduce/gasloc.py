@@ -118,7 +118,7 @@ TABLES = (
     PublishedTable(
         "gasloc/many-steps",
         "loss with H = 30 beside DiLoCo and Local-DAdam, at equal steps",
-        "20 minutes more",
+        "20 minutes after gasloc/slow-link",
         long_contest(_SETTING, (*_MAIN, _LOCAL_DADAM)),
     ),
     PublishedTable(

@@ -54,15 +54,24 @@ class Results:
     def _read(self) -> dict[str, dict[str, Any]]:
         if not self.path.exists():
             return {}
+        name = repr(str(self.path))
         try:
             lines = read_text(self.path).split("\n")
-            rows = [json.loads(line) for line in lines if line.strip()]
-            return {row["key"]: row for row in rows}
-        except (OSError, ValueError, KeyError, TypeError) as error:
-            raise ConfigError(
-                f"{str(self.path)!r} does not hold results of a tuned comparison ({error}); name "
-                f"another file"
-            ) from None
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"{name} cannot be read ({error}); name another file") from None
+        rows = {}
+        for number, line in enumerate(lines, 1):
+            if not line.strip():
+                continue
+            try:
+                row = json.loads(line)
+                rows[row["key"]] = row
+            except (ValueError, KeyError, TypeError):
+                advice = "delete it, and its run is repeated" if rows else "name another file"
+                raise ConfigError(
+                    f"line {number} of {name} does not hold results of a tuned comparison; {advice}"
+                ) from None
+        return rows
 
     def __contains__(self, run: PlannedRun) -> bool:
         return run.key in self._rows
