@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 
 MBIT = 10.0
 INNER_STEPS, STEP_TIME_S = 4, 0.1
-HEARTBEATS_BYTES_PER_S = 20_000  # at most; a slow machine sends them for longer
+HEARTBEATS_BYTES_PER_S = 20_000  # roughly; a slow machine sends them for longer
 
 
 def steady_utilization(worker: Process) -> float:
