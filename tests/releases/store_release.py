@@ -18,8 +18,7 @@ ROUNDS = 3  # of the stored runs
 MORE_ROUNDS = 5  # of those whose results are in expected.json
 RECIPE = """
 [task]
-name = "least_squares"
-dimension = 8
+{task}
 [train]
 workers = 2
 rounds = {rounds}
@@ -30,6 +29,8 @@ schedule = "constant"
 inner_steps = 4
 {more}
 """
+REGRESSION = 'name = "least_squares"\ndimension = 8'
+CLASSIFIER = 'name = "released_task:Settings"'
 SAVED = "\n[run]\ncheckpoint_every = 2"
 REAL = '\n[run]\nworld = "cluster"'
 RUNS = {
@@ -44,6 +45,14 @@ FIRST_RUNS = {  # what only the first release's gasloc had
     "train-gasloc-b": 'name = "gasloc"\nform = "B"\nlocal_steps = "by_speed"' + UNEQUAL,
     "train-gasloc-by-time": 'name = "gasloc"\nlocal_steps = "by_time"' + UNEQUAL,
 }
+BY_TIME = 'name = "gasloc"\nlocal_steps = "by_time"'
+LATER_RUNS = {  # since 0.3.0
+    "train-gasloc-by-time": BY_TIME + UNEQUAL,
+    "launch-gasloc-by-time": BY_TIME + REAL,
+    "launch-js": 'name = "factored_gossip"\njs_threshold = 0.0' + REAL,
+}
+TIMED = ("launch-decoupled", "launch-gasloc-by-time")  # no two such runs end alike
+UNWANTED = shutil.ignore_patterns("certs", "*.log", "log.txt", "*.lock", "*.html", ".owner")
 RUN_ALL = """
 import sys
 from gossamer import cli
@@ -99,30 +108,52 @@ class Release:
         return weights
 
 
+def recipe(rounds: int, more: str) -> str:
+    task = CLASSIFIER if "js_threshold" in more else REGRESSION
+    return RECIPE.format(task=task, rounds=rounds, more=more)
+
+
+def store_later_formats(release: Release, target: Path) -> None:
+    """Store syncer checkpoint 2, worker checkpoint 3 and revocation list 1."""
+    shutil.copy(HERE / "released_learner.py", release.work)
+    shutil.copy(HERE / "released_task.py", release.work / "src")
+    settings = f"--method decoupled_diloco:inner_steps=4,syncers=2 --workers 1 --rounds {ROUNDS}"
+    program = ("--", "python", "released_learner.py")
+    release.python("-m", "gossamer", "launch", *settings.split(), "--out", "learner", *program)
+    shutil.copytree(release.work / "learner", target / "learner", ignore=UNWANTED)
+    started = target / "learner/program.json"
+    started.write_text(started.read_text().replace(str(release.work), "."))
+    for options in (("--workers", 2), ("--revoke", "worker-1")):
+        release.python("-m", "gossamer", "certs", "--out", "certs", *options)
+    shutil.copy(release.work / "certs/revoked.json", target)
+
+
 def store(release: Release, target: Path) -> None:
     target.mkdir(parents=True)
     (target / "names.txt").write_text(release.python(HERE / "surface.py"))
     expected = {"join": release.join(MORE_ROUNDS, "whole-join")}
     release.join(ROUNDS, "join")
-    wanted = RUNS | (FIRST_RUNS if target.name == "dc24eb6f" else {})
-    runs = {name: RECIPE.format(rounds=ROUNDS, more=more) for name, more in wanted.items()}
-    repeatable = [name for name in wanted if name != "launch-decoupled"]
+    own = {"dc24eb6f": FIRST_RUNS, "b94ab781": {}}.get(target.name, LATER_RUNS)
+    if own is LATER_RUNS:
+        store_later_formats(release, target)
+    wanted = RUNS | own
+    runs = {name: recipe(ROUNDS, more) for name, more in wanted.items()}
+    repeatable = [name for name in wanted if name not in TIMED]
     for name in repeatable:
         more = wanted[name].replace(REAL, "")
-        runs[f"train-whole-{name}"] = RECIPE.format(rounds=MORE_ROUNDS, more=more)
+        runs[f"train-whole-{name}"] = recipe(MORE_ROUNDS, more)
     release.run_all(runs)
     for name in repeatable:
         whole = load_file(release.work / f"train-whole-{name}/workers.safetensors")
         expected[name] = whole["parameters"].tolist()
     (target / "expected.json").write_text(json.dumps(expected) + "\n")
-    unwanted = shutil.ignore_patterns("certs", "*.log", "log.txt", "*.lock", "*.html", ".owner")
     for name in ("join", *wanted):
-        shutil.copytree(release.work / name, target / name, ignore=unwanted)
-    if (release.work / "src/gossamer/training/token_files.py").exists():
+        shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+    if any(release.work.glob("src/**/token_files.py")):
         for folder in (release.work, target):
             (folder / "text.txt").write_text("The quick brown fox jumps over the lazy dog. " * 40)
         release.python("-c", TOKENIZE)
-        shutil.copytree(release.work / "cache", target / "cache", ignore=unwanted)
+        shutil.copytree(release.work / "cache", target / "cache", ignore=UNWANTED)
 
 
 if __name__ == "__main__":

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from safetensors.torch import load_file
 
 from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.net.revocations import read_editions
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
@@ -34,6 +37,11 @@ def copy(release: str, name: str, folder: Path) -> Path:
 
 def expected(release: str, name: str) -> torch.Tensor:
     return torch.tensor(json.loads((STORED / release / "expected.json").read_text())[name])
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return f"127.0.0.1:{free.getsockname()[1]}"
 
 
 SIMULATIONS = {(run.parent.name, run.name) for run in STORED.glob("*/train-*")}
@@ -102,8 +110,7 @@ def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> N
 @each_release
 def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
     run = copy(release, "join", tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = free_address()
     settings = f"--method diloco:inner_steps=2 --workers 1 --rounds 5 --listen {address}".split()
     store = ["--store", str(run / "coordinator.sqlite")]
     coordinator = subprocess.Popen(
@@ -127,9 +134,45 @@ def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: 
     assert len(told) == 1 and f"{file} is damaged" in told[0]
 
 
-def test_a_tape_is_replayed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.usefixtures("warm_python")
+def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path) -> None:
+    run = copy("4d306f81", "learner", tmp_path)
+    average = load_file(run / "worker-000/model/model.safetensors")["average.bias"].item()
+    address = free_address()
+    method = "decoupled_diloco:inner_steps=4,syncers=2"
+    settings = f"--method {method} --workers 1 --rounds 5".split()
+    servers = [["coordinator", "--listen", address, "--store", str(run / "coordinator.sqlite")]]
+    servers += (["syncer", "--join", address, "--index", i, "--out", str(run)] for i in "01")
+    with ExitStack() as stack:
+        for words in servers:
+            server = subprocess.Popen([sys.executable, "-m", "gossamer", *words, *settings])
+            stack.callback(stack.enter_context(server).kill)
+        printed = subprocess.check_output(
+            [sys.executable, str(STORED.parent / "released_learner.py")],
+            env=os.environ | {"GOSSAMER_COORDINATOR": address, "GOSSAMER_FOLDER": str(run)},
+            text=True,
+        )
+    assert f"from step 12 with the average {average!r}" in printed
+    assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
+
+
+def test_a_revocation_list_is_read() -> None:
+    listed = json.loads((STORED / "4d306f81/revoked.json").read_text())
+    assert read_editions(STORED / "4d306f81", listed["authority"]).keys() == {"worker-1"}
+
+
+TAPED = [
+    ("b94ab781", "launch-gossip"),
+    *(("4d306f81", run.name) for run in sorted(STORED.glob("4d306f81/launch-*"))),
+]
+
+
+@pytest.mark.parametrize(("release", "name"), TAPED)
+def test_a_tape_is_replayed(
+    release: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The last bits depend on the processor: the parameters are compared up to rounding."""
-    run, out = copy("b94ab781", "launch-gossip", tmp_path), tmp_path / "out"
+    run, out = copy(release, name, tmp_path), tmp_path / "out"
     code = cli.run(["replay", str(run), "--json", "--out", str(out)])
     printed = capsys.readouterr()
     summary = json.JSONDecoder().raw_decode(printed.out)[0]
