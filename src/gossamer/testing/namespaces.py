@@ -18,7 +18,7 @@ import shutil
 import struct
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
@@ -127,7 +127,7 @@ def shaped_hosts(num_hosts: int, *, mbit: float, mtu: int = 9000) -> Iterator[Ho
 def distant_hosts(
     num_hosts: int,
     *,
-    mbit: float,
+    mbit: float | Sequence[float],
     round_trip_s: float,
     loss: float = 0.0,
     mtu: int = 9000,
@@ -139,15 +139,16 @@ def distant_hosts(
     (`delay_line`), which takes about half a core for 20,000 of them in a second.
 
     Args:
+        mbit: the rate of all links, or that of each host's and then the hub's.
         loss: the probability that a packet is lost.
         congestion: TCP's congestion control on all hosts.
     """
     hosts = Hosts(f"g{os.getpid()}n{next(_numbers)}")
-    rate = mbit * 1e6 / 8
-    queue_bytes = max(round(rate * round_trip_s), _QUEUE_BYTES_LEAST)
+    mbits = mbit if isinstance(mbit, Sequence) else [mbit] * (num_hosts + 1)
     addresses = {hosts.name(host): hosts.address(host) for host in range(num_hosts)}
     with ExitStack() as stack:
         devices = []
+        links = []
         for index, (name, address) in enumerate({**addresses, hosts.hub_name: HUB_ADDRESS}.items()):
             _ip("netns", "add", name)
             stack.callback(_ip, "netns", "del", name)
@@ -161,11 +162,13 @@ def distant_hosts(
             # By route, as a namespace's default must be among those that the machine allows to all.
             route = [f"{NETWORK}.0/24", "dev", "eth0", "congctl", congestion]
             _ip("-n", name, "route", "replace", *route)
+            rate = mbits[index] * 1e6 / 8
+            queue_bytes = max(round(rate * round_trip_s), _QUEUE_BYTES_LEAST)
             burst = str(max(round(rate * 0.0025), 2 * mtu))
-            shape = ["rate", f"{mbit}mbit", "burst", burst, "limit", str(queue_bytes)]
+            shape = ["rate", f"{mbits[index]}mbit", "burst", burst, "limit", str(queue_bytes)]
             _tc(name, "qdisc", "add", "dev", "eth0", "root", "tbf", *shape)
-        link = {"rate": rate, "queue_s": queue_bytes / rate, "delay_s": round_trip_s / 2}
-        command = [sys.executable, "-I", delay_line.__file__, json.dumps([devices, link, loss])]
+            links.append({"rate": rate, "queue_s": queue_bytes / rate, "delay_s": round_trip_s / 2})
+        command = [sys.executable, "-I", delay_line.__file__, json.dumps([devices, links, loss])]
         switch = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=devices)
         stack.enter_context(switch)
         stack.callback(switch.kill)  # a forked process may hold its input open

@@ -74,5 +74,5 @@ def switch(ports: dict[int, Port], loss: float) -> None:
 
 
 if __name__ == "__main__":
-    _devices, _link, _loss = json.loads(sys.argv[1])
-    switch({device: Port(**_link) for device in _devices}, _loss)
+    _devices, _links, _loss = json.loads(sys.argv[1])
+    switch({device: Port(**link) for device, link in zip(_devices, _links, strict=True)}, _loss)
