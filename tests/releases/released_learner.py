@@ -10,6 +10,7 @@ from torch import nn
 
 import gossamer as gm
 
+torch.manual_seed(0)
 trained = nn.Linear(4, 1)
 average = copy.deepcopy(trained).requires_grad_(False)
 model = nn.ModuleDict({"trained": trained, "average": average})
