@@ -53,6 +53,7 @@ from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer
+from gossamer.runtime.letterbox import LetterKey
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
@@ -501,11 +502,16 @@ class WorkerContext(Outlet, Mail):
         return letter if payload is letter.payload else replace(letter, payload=payload)
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
-        keys = self._endpoint.arrived()
+        return self._recorded_keys("arrived", self._endpoint.arrived())
+
+    def arriving(self) -> tuple[tuple[int, str, int], ...]:
+        return self._recorded_keys("arriving", self._endpoint.arriving())
+
+    def _recorded_keys(self, name: str, keys: tuple[LetterKey, ...]) -> tuple[LetterKey, ...]:
         if self.recorder is None:
             return keys
         return tuple(
-            (src, kind, part) for src, kind, part in self.recorder.record_value(("arrived",), keys)
+            (src, kind, part) for src, kind, part in self.recorder.record_value((name,), keys)
         )
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:

@@ -402,6 +402,9 @@ class GrpcTransport(Transport, Mail):
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         return self.mailbox.arrived()
 
+    def arriving(self) -> tuple[tuple[int, str, int], ...]:
+        return self.mailbox.arriving()
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         return await self.mailbox.mail(seen, timeout)
 

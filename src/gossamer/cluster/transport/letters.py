@@ -87,6 +87,10 @@ class LetterInbox(Letterbox):
         elif header.sender_process_id == former:
             raise Refused(Reason.LIFE, f"worker {header.sender} has started again")
 
+    def arriving(self) -> tuple[LetterKey, ...]:
+        """See `Mail.arriving`."""
+        return tuple(sorted({_key(entry) for entry in self._coming.values()}))
+
     def untaken_bytes(self, sender: int) -> int:
         """Return the bytes of a sender's letters that are stored or arriving."""
         arrived = sum(

@@ -1,7 +1,8 @@
 """Communication of methods with syncers: servers that merge what learners send in time.
 
 - `letters`: messages that belong to no round, and of which only the newest counts.
-- `quorum`, `reports`: when a merge stops waiting, and whom it asks.
+- `learner`, `syncer`: the two sides of Decoupled DiLoCo's letters, with their `notes` and `rule`.
+- `overlap`: when a merge stops waiting, and whom it asks; `quorum`, `reports`: by the paper's rule.
 - `shards`: several syncers that divide the fragments or the learners.
 - `share`: the part of the model that one syncer process holds.
 - `token_budget`: runs that end after a number of tokens.

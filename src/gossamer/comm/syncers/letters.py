@@ -110,6 +110,10 @@ class Mail(Protocol):
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         """Return sender, kind and part of each letter that has come and was not taken."""
 
+    def arriving(self) -> tuple[tuple[int, str, int], ...]:
+        """Return sender, kind and part of each letter whose bytes are on their way; sorted."""
+        return ()
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         """Wait at most `timeout` seconds until the count of news exceeds `seen`; return the count.
 

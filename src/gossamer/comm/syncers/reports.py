@@ -11,6 +11,7 @@ from gossamer.comm.syncers import quorum
 from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest, next_doublings
 from gossamer.comm.syncers.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.comm.traffic import CONTROL
+from gossamer.mixing.fragments import Fragment
 
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 _ROUNDS_UNMERGED = 3  # a learner that is slower than others misses some merges
@@ -23,6 +24,15 @@ class _Merge(NamedTuple):
     steps: int
     time_s: float
     took_s: float
+
+
+class Pulled(NamedTuple):
+    """The answers to the pull of a fragment at a global step, and the learners that were asked."""
+
+    part: Fragment
+    step: int
+    learners: tuple[int, ...]
+    answers: list[Letter]
 
 
 class StepTimes:
@@ -63,8 +73,9 @@ def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
 class Unmerged:
     """Warns once if a learner trains, but none of its work is merged, or none on a fragment."""
 
-    def __init__(self, ctx: LetterContext) -> None:
+    def __init__(self, ctx: LetterContext, *, has_due_steps: bool = True) -> None:
         self._ctx = ctx
+        self._remedy = "Leave out method.due_steps" if has_due_steps else "Set more inner steps"
         self._rounds = 0
         self._since_s = ctx.now()
         self._was_merged = False
@@ -86,7 +97,7 @@ class Unmerged:
             ctx.warn_once(
                 "unmerged fragment",
                 f"worker {ctx.worker} was too late for the last {count + 1} merges of fragment "
-                f"{part}, so its work on it is lost. Set more method.due_steps, or a codec",
+                f"{part}, so its work on it is lost. {self._remedy}, or set a codec",
             )
 
     def end_round(self, round_index: int) -> None:
@@ -239,6 +250,10 @@ class Reports:
             repetitions = next_doublings(repetitions, None, self._ctx.deadline)
         self._sent[part] = (now_s, repetitions)
         return True
+
+    def skips(self, learner: int, part: int) -> bool:
+        """Return whether a learner is not to be sent the fragment's newest update."""
+        return False
 
     def estimate(self) -> Estimate:
         """Return an estimate from the slowest learner's step and the last transfer's time."""

@@ -40,6 +40,8 @@ from gossamer.comm.syncers.letters import (
     newest,
     newest_vector,
 )
+from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, ShareNote
+from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
 from gossamer.mixing.fragments import Fragment
@@ -71,12 +73,13 @@ def in_charge(ctx: LetterContext, index: int) -> int:
 
 async def answer_pull(
     ctx: LetterContext,
-    pull: Letter,
+    rule: MergeRule,
     part: Fragment,
     values: tuple[Tensor, Tensor],
-    note: tuple[int, int, int],
+    note: AnswerNote,
     *,
-    beside: bool,
+    syncer: int,
+    step: int,
 ) -> None:
     """Send a learner's fragment to a syncer, through the syncer at its site if there is one.
 
@@ -84,15 +87,14 @@ async def answer_pull(
         values: [P] as they were last received, and as they are now. Where there is a codec the
             difference is sent: few bits would put the values themselves on a coarse grid, and what
             a syncer's codec has lost is no progress of the learner's.
-        note: the version received, and steps and tokens since then.
-        beside: whether syncers divide learners.
+        syncer, step: the sender and the global step of the pull.
     """
     payload = await ctx.compute(_pulled, ctx, part, *values)
-    home = in_charge(ctx, ctx.worker) if beside else pull.src
-    if home == pull.src:
-        ctx.post(home, "fragment", payload, step=pull.step, note=note)
+    home = in_charge(ctx, ctx.worker) if rule.beside else syncer
+    if home == syncer:
+        ctx.post(home, "fragment", payload, step=step, part=rule.answer_part(part.index), note=note)
     else:
-        ctx.post(home, "relayed", payload, step=pull.step, part=part.index, note=(*note, pull.src))
+        ctx.post(home, "relayed", payload, step=step, part=part.index, note=(*note, syncer))
 
 
 def _pulled(ctx: LetterContext, part: Fragment, received: Tensor, now: Tensor) -> Tensor:
@@ -105,13 +107,12 @@ def _pulled(ctx: LetterContext, part: Fragment, received: Tensor, now: Tensor) -
 
 
 async def answer_restore(
-    ctx: LetterContext, request: Letter, part: Fragment, received: Tensor, note: tuple[int, int]
+    ctx: LetterContext, request: Letter, part: Fragment, received: Tensor, note: RestoreNote
 ) -> None:
     """Give a syncer that has lost a fragment the values that a learner has last received.
 
     Args:
         received: [P].
-        note: their version, and the tokens of all learners as last received.
     """
     payload = await ctx.compute(gather, received, part.slices)
     ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
@@ -120,7 +121,8 @@ async def answer_restore(
 class ByFragment:
     """A syncer that has fragments of its own, and all learners."""
 
-    def __init__(self, ctx: LetterContext, state: Merging) -> None:
+    def __init__(self, ctx: LetterContext, state: Merging, rule: MergeRule) -> None:
+        self._rule = rule
         self._ctx = ctx
         self._state = state
 
@@ -133,10 +135,25 @@ class ByFragment:
         """Return the learners that this syncer sends its merges to."""
         return tuple(sorted({*self._ctx.connected(), *self._ctx.joining()}))
 
+    def version(self, part: Fragment) -> int:
+        """Return the global step of a fragment's last merge."""
+        return max(0, int(self._state.versions[part.index]))  # a lost one has the seed's values
+
+    def is_beside(self, learner: int) -> bool:
+        """Return whether a learner counts as being at this syncer's site."""
+        return False
+
+    def answer_key(self, learner: int, part: Fragment) -> tuple[int, str, int]:
+        """Return sender, kind and part of the letter that brings a learner's answer."""
+        return learner, "fragment", self._rule.answer_part(part.index)
+
     async def answer(self, learner: int, part: Fragment, step: int | None = None) -> Letter | None:
         """Take a learner's answer to the pull of a global step, if it has come."""
         like = self._state.point[: part.numel]
-        return await newest_vector(self._ctx, learner, "fragment", numbers=3, like=like, step=step)
+        key = self._rule.answer_part(part.index)
+        return await newest_vector(
+            self._ctx, learner, "fragment", numbers=3, like=like, part=key, step=step
+        )
 
     async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
         """Return answers with outer gradients: the syncer's own value minus the learner's."""
@@ -161,7 +178,7 @@ class ByFragment:
                 and is made again.
         """
         version = int(self._state.versions[part.index])
-        return version == LOST or any(answer.note[0] > version + cycle for answer in answers)
+        return version == LOST or any(AnswerNote.of(a).version > version + cycle for a in answers)
 
     def awaits_copy(self, part: Fragment) -> bool:
         """Return whether to leave another syncer one more cycle to send an outdated fragment."""
@@ -178,7 +195,7 @@ class ByFragment:
     def restore(self, part: Fragment, received: Letter) -> None:
         """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
         state = self._state
-        version = received.note[0]
+        version = RestoreNote(*received.note).version
         if version > int(state.versions[part.index]):
             scatter(state.point, part.slices, received.payload)
             scatter(state.momentum, part.slices, torch.zeros_like(received.payload))
@@ -209,12 +226,13 @@ class ByLearner(ByFragment):
         self,
         ctx: LetterContext,
         state: Merging,
+        rule: MergeRule,
         fragments: Sequence[Fragment],
         *,
         take_step: Callable[[Fragment, Tensor], None],
         tell: Callable[[Fragment, int], Awaitable[None]],
     ) -> None:
-        super().__init__(ctx, state)
+        super().__init__(ctx, state, rule)
         self._fragments = fragments
         self._take_step = take_step
         self._broadcast = tell
@@ -244,8 +262,14 @@ class ByLearner(ByFragment):
     def _others(self) -> list[int]:
         return [syncer for syncer in self._ctx.present_syncers() if syncer != self._ctx.worker]
 
-    def _version(self, part: Fragment) -> int:
-        return max(0, int(self._state.versions[part.index]))  # a lost one has the seed's values
+    def is_beside(self, learner: int) -> bool:
+        return in_charge(self._ctx, learner) == self._ctx.worker
+
+    def answer_key(self, learner: int, part: Fragment) -> tuple[int, str, int]:
+        home = in_charge(self._ctx, learner)
+        if home == self._ctx.worker:
+            return super().answer_key(learner, part)
+        return home, "share", self._rule.answer_part(part.index, learner)
 
     def _content(self, part: Fragment) -> Tensor:
         """Return a fragment's values and momentum."""
@@ -255,7 +279,7 @@ class ByLearner(ByFragment):
     def _mark(self, part: Fragment) -> int:
         """Return a checksum of a fragment's values, momentum and version, to compare copies."""
         if part.index not in self._marks:
-            found = checksum(self._content(part)) * 1_000_003 + self._version(part)
+            found = checksum(self._content(part)) * 1_000_003 + self.version(part)
             self._marks[part.index] = found % _MARKS
         return self._marks[part.index]
 
@@ -272,9 +296,9 @@ class ByLearner(ByFragment):
         if home == ctx.worker:
             return await super().answer(learner, part, step)
         like = self._state.point[: part.numel]
-        coding = self._coding
+        key = self._rule.answer_part(part.index, learner)
         share = await newest_vector(
-            ctx, home, "share", numbers=5, like=like, part=learner, coding=coding, step=step
+            ctx, home, "share", numbers=5, like=like, part=key, coding=self._coding, step=step
         )
         return None if share is None else replace(share, src=learner)
 
@@ -284,19 +308,20 @@ class ByLearner(ByFragment):
         None are returned where a learner or syncer has a later merge than this copy. This syncer
         then asks for that merge, once: it may be lost with the syncer that made it.
         """
-        latest = max((max(a.note[:1] + a.note[3:4]) for a in answers), default=0)
-        if latest > max(self._version(part), self._sought.get(part.index, 0)):
+        shares = {a.src: ShareNote(*a.note) for a in answers if a.note != AnswerNote.of(a)}
+        versions = [AnswerNote.of(answer).version for answer in answers]
+        latest = max([0, *versions, *(share.copy_version for share in shares.values())])
+        if latest > max(self.version(part), self._sought.get(part.index, 0)):
             self._sought[part.index] = latest
             self._ask(part, self._others())
             return []
         given: list[Letter] = []
         for answer in answers:
-            if len(answer.note) == 3:
+            if (share := shares.get(answer.src)) is None:
                 given += await super().outer_gradients(part, [answer])
             else:
-                version, steps, tokens, _, mark = answer.note
-                is_alike = mark == await self._computed_mark(part)
-                note = (version, steps, tokens) if is_alike else (version, 0, 0)
+                is_alike = share.copy_mark == await self._computed_mark(part)
+                note = AnswerNote.of(answer) if is_alike else AnswerNote(share.version, 0, 0)
                 given.append(replace(answer, note=note))
         return given
 
@@ -348,7 +373,7 @@ class ByLearner(ByFragment):
         ctx = self._ctx
         like = self._state.point[: part.numel]
         given = await newest_vector(ctx, learner, "relayed", numbers=4, like=like, part=part.index)
-        if given is None or given.note[3] not in self._others():
+        if given is None or (asker := given.note[-1]) not in self._others():
             return
         delta = await self._outer_gradient(part, given.payload)
         try:
@@ -356,8 +381,9 @@ class ByLearner(ByFragment):
         except EncodingError:  # too large for the codec: its learner has diverged
             ctx.record("damaged_letters", 1.0)
             return
-        note = (*given.note[:3], self._version(part), await self._computed_mark(part))
-        ctx.post(given.note[3], "share", payload, step=given.step, part=learner, note=note)
+        note = ShareNote(*AnswerNote.of(given), self.version(part), await self._computed_mark(part))
+        key = self._rule.answer_part(part.index, learner)
+        ctx.post(asker, "share", payload, step=given.step, part=key, note=note)
 
     async def _follow(self, syncer: int, part: Fragment) -> None:
         """Take the outer step that another syncer has merged, or ask for the whole fragment."""
@@ -368,7 +394,7 @@ class ByLearner(ByFragment):
         merged = await newest_vector(
             self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
         )
-        if merged is None or merged.step <= self._version(part):
+        if merged is None or merged.step <= self.version(part):
             return
         before, *tokens = merged.note
         for learner, count in enumerate(tokens):
@@ -394,7 +420,7 @@ class ByLearner(ByFragment):
                 NOTHING,
                 step=step,
                 part=part.index,
-                note=(self._version(part),),
+                note=(self.version(part),),
                 traffic=CONTROL,
             )
 
@@ -402,11 +428,11 @@ class ByLearner(ByFragment):
         """Send another syncer a fragment of which it has an older merge; ask for a newer one."""
         state = self._state
         p = part.index
-        mine = self._version(part)
+        mine = self.version(part)
         asked = newest(self._ctx, syncer, "behind", numbers=1, part=p)
-        if asked is None or asked.note[0] == mine:
+        if asked is None or (theirs := asked.note[0]) == mine:
             return
-        if asked.note[0] > mine:
+        if theirs > mine:
             self._ask(part, [syncer])
             return
         note = (*state.merged_in[p].tolist(), *state.merged_tokens[p].tolist())
@@ -422,7 +448,7 @@ class ByLearner(ByFragment):
         whole = await newest_vector(
             self._ctx, syncer, "whole", numbers=2 * learners, like=like, part=p, coding=AS_IS
         )
-        if whole is None or whole.step <= self._version(part):
+        if whole is None or whole.step <= self.version(part):
             return
         point, momentum = whole.payload.chunk(2)
         await self._ctx.compute(scatter, state.point, part.slices, point)

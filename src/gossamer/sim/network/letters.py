@@ -118,6 +118,10 @@ class SimLetters:
         received = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
         self.boxes[dst].put(sent.key, received)
 
+    def arriving(self, dst: int) -> tuple[LetterKey, ...]:
+        """See `Mail.arriving`."""
+        return tuple(sorted({s.key for flow, s in self._in_flight.items() if flow.dst == dst}))
+
     def gone(self, peer_id: int) -> None:
         """Drop a process's letters, and cancel those in flight from and to it."""
         self.boxes[peer_id].clear()

@@ -110,6 +110,9 @@ class SimEndpoint(Transport, Mail):
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         return self._letters.boxes[self._peer_id].arrived()
 
+    def arriving(self) -> tuple[tuple[int, str, int], ...]:
+        return self._letters.arriving(self._peer_id)
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         news = await self._letters.boxes[self._peer_id].mail(seen, timeout)
         await self._thaw(self._peer_id)

@@ -1,0 +1,337 @@
+"""A learner's side of Decoupled DiLoCo's letters: it answers pulls, and applies updates."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gossamer.comm.context import MethodState
+from gossamer.comm.syncers.letters import (
+    LetterContext,
+    newest,
+    newest_vector,
+)
+from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, UpdateNote
+from gossamer.comm.syncers.reports import (
+    MergeWatch,
+    Unmerged,
+)
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.shards import (
+    answer_pull,
+    answer_restore,
+    in_charge,
+)
+from gossamer.mixing.fragments import Fragment
+from gossamer.training.layout import gather, scatter
+
+_SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
+
+
+@dataclass(kw_only=True)
+class LearnerState(MethodState):
+    """The values last received by a learner [P], and counters of each fragment, int64.
+
+    Args:
+        steps, tokens: done on the fragment, and in no update that was received.
+        versions: of the fragment as received: the global step of its last merge.
+        pulled: own step after which it was read for a merge whose update is not here yet; else -1.
+        heard: the global step of the newest update of it.
+        asked: the global step of the first pull since this learner (re)joined; -1: none.
+        step_times: seconds of the last steps.
+        step: own steps so far.
+        owner: whose counters these are; another worker's after a donation.
+        trained: tokens of all learners together, as last received, where the run ends by them.
+        told: see `SharedRounds`.
+        train_s: seconds of all own steps so far.
+        settled_s: for each fragment, the part of `train_s` that was merged or discarded.
+        owed: by fragment, the `_Pull` that is still to be answered.
+        sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
+        carried: by fragment, the steps that were kept when its last update came.
+    """
+
+    anchor: Tensor
+    steps: Tensor
+    tokens: Tensor
+    versions: Tensor
+    pulled: Tensor
+    heard: Tensor
+    asked: Tensor
+    step_times: list[float] = field(default_factory=list)
+    step: int = 0
+    owner: int = -1
+    trained: int = 0
+    told: list[int] = field(default_factory=lambda: [0, 0])
+    train_s: float = 0.0
+    settled_s: list[float] = field(default_factory=list)
+    owed: dict[str, list[int]] = field(default_factory=dict)
+    sent: dict[str, list[float]] = field(default_factory=dict)
+    carried: dict[str, int] = field(default_factory=dict)
+
+
+class _Pull(NamedTuple):
+    """A syncer's request, at a global step, for the work on a version of a fragment."""
+
+    syncer: int
+    step: int
+    version: int
+
+
+class LearnerFragments:
+    """One learner's fragments, by the paper's rule: an update overwrites, tau steps after its pull.
+
+    Args:
+        copy: of the parameters [P], kept as they were after the last whole step, to answer pulls
+            during the next one; None: pulls wait for the end of the step.
+
+    Attributes:
+        lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
+    """
+
+    def __init__(
+        self,
+        ctx: LetterContext,
+        state: LearnerState,
+        rule: MergeRule,
+        fragments: tuple[Fragment, ...],
+        copy: Tensor | None,
+    ) -> None:
+        self.ctx = ctx
+        self.state = state
+        self.rule = rule
+        self.fragments = fragments
+        self.copy = copy
+        self.lock = asyncio.Lock()
+        self.likes = [state.anchor[: part.numel] for part in fragments]  # to check updates
+        if not ctx.continues:
+            state.heard.zero_()
+            state.step_times = []
+            state.told = [0, 0]
+            state.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
+            for p in state.sent:
+                state.residuals.pop(_SENT + p, None)
+            state.owed, state.sent, state.carried = {}, {}, {}
+        if state.owner != ctx.worker:  # a donor's state: the donor reports that work
+            state.owner = ctx.worker
+            state.steps.zero_()
+            state.tokens.zero_()
+            state.pulled.fill_(-1)
+            state.asked.fill_(-1)
+            state.settled_s = []
+        state.settled_s = state.settled_s or [state.train_s] * len(fragments)
+        self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
+        self.merges = MergeWatch(ctx, rule.schedule.period)
+
+    def _syncers_of(self, part: Fragment) -> tuple[int, ...]:
+        """Return the syncers that can merge a fragment."""
+        syncers = self.ctx.syncers
+        return syncers if self.rule.beside else (syncers[part.index % len(syncers)],)
+
+    def check_merges(self) -> None:
+        """After the last round: spoil the result if merges have ceased, or never began."""
+        has_merge = bool((self.state.versions > 0).any())
+        for syncers in dict.fromkeys(map(self._syncers_of, self.fragments)):
+            self.merges.check(syncers, has_merge=has_merge)
+
+    def discard_unmerged(self) -> None:
+        """Record the work that is lost with this learner: all that it has not sent."""
+        state = self.state
+        for part, settled_s in zip(self.fragments, state.settled_s, strict=True):
+            *_, sent_s = state.sent.get(str(part.index), [settled_s])
+            self._discard(part, state.train_s - sent_s)
+
+    def _discard(self, part: Fragment, seconds: float) -> None:
+        self.ctx.record("discarded_s", seconds * part.numel / self.state.anchor.numel())
+
+    # ---------------------------------------------------------------------------------------- pulls
+
+    async def serve(self) -> None:
+        """Answer pulls with the parameters as of the last whole step."""
+        seen = 0
+        while True:
+            async with self.lock:
+                await self._answer_requests()
+            seen = await self.ctx.mail(seen)
+
+    async def _answer_requests(self) -> None:
+        for syncer in self.ctx.syncers:
+            pull = newest(self.ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
+            if pull is not None:
+                (p,) = pull.note
+                await self._answer(syncer, pull.step, self.fragments[p])
+            await self._answer_restore(syncer)
+
+    @property
+    def _stepped(self) -> Tensor:
+        """The parameters [P] as of the last whole step."""
+        return self.ctx.replica.parameters if self.copy is None else self.copy
+
+    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
+        state = self.state
+        p = part.index
+        note = AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
+        await self.ctx.refresh_parameters(part.slices)
+        values = (state.anchor, self._stepped)
+        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+        state.pulled[p] = state.step
+        if state.asked[p] < 0:
+            state.asked[p] = step
+
+    async def _answer_restore(self, syncer: int) -> None:
+        state = self.state
+        lost = newest(self.ctx, syncer, "restore", numbers=1, within=range(len(self.fragments)))
+        if lost is not None:
+            (p,) = lost.note
+            note = RestoreNote(int(state.versions[p]), state.trained)
+            await answer_restore(self.ctx, lost, self.fragments[p], state.anchor, note)
+
+    # -------------------------------------------------------------------------------------- updates
+
+    async def receive(self) -> None:
+        """Take the updates that have come and are due."""
+        async with self.lock:
+            await self._receive()
+
+    async def _receive(self) -> None:
+        ctx = self.ctx
+        state = self.state
+        own = in_charge(ctx, ctx.worker) if self.rule.beside else None
+        for part, pulled in zip(self.fragments, state.pulled.tolist(), strict=True):
+            p = part.index
+            if self._is_early(p, pulled):
+                continue
+            syncer = ctx.syncers[p % len(ctx.syncers)] if own is None else own
+            update = await newest_vector(
+                ctx, syncer, "update", numbers=3, like=self.likes[p], part=p
+            )
+            if update is None:
+                continue
+            state.heard[p] = update.step
+            state.pulled[p] = -1
+            note = UpdateNote(*update.note)
+            if note.version <= int(state.versions[p]):
+                continue
+            # What was merged before the first pull came from an earlier process of this learner.
+            is_mine = 0 <= int(state.asked[p]) <= note.merged_in
+            is_new = note.merged_in > int(state.versions[p])
+            await ctx.refresh_parameters(part.slices, to_write=True)
+            await self._update(
+                part, update.payload, note.merged_tokens if is_mine and is_new else 0
+            )
+            state.versions[p] = note.version
+
+    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
+        """Apply an update that has `merged` tokens of this learner."""
+        state = self.state
+        p = part.index
+        await self.ctx.compute(self._write, part, values)
+        self._settle(part, merged, int(state.steps[p]), int(state.tokens[p]), state.train_s)
+
+    def _write(self, part: Fragment, values: Tensor, sent: Tensor | None = None) -> None:
+        """Write an update to the anchor, and with the progress since `sent` to the parameters."""
+        parameters = self.ctx.replica.parameters
+        scatter(self.state.anchor, part.slices, values)
+        if sent is not None and not values.is_meta:
+            values = gather(parameters, part.slices).sub_(sent).add_(values)
+        if self.rule.blend:
+            values = values.lerp(gather(parameters, part.slices), self.rule.blend)
+        scatter(parameters, part.slices, values)
+        if self.copy is not None:
+            scatter(self.copy, part.slices, values)
+
+    def _settle(self, part: Fragment, merged: int, steps: int, tokens: int, until_s: float) -> None:
+        """Take the work that an update has replaced off the counters; `merged` tokens are in it."""
+        state = self.state
+        p = part.index
+        # Below zero where an update came between answer and merge: those counted as discarded.
+        self.ctx.record("discarded_tokens", float(tokens - merged))
+        overwritten = (1 - self.rule.blend) * (1 - merged / max(1, tokens))
+        self._discard(part, overwritten * (until_s - state.settled_s[p]))
+        self.ctx.encoding.settle(str(p), is_merged=merged > 0)
+        if merged:
+            self.unmerged.merged(p)
+        else:
+            self.unmerged.missed(p)
+        self.merges.merged(self._syncers_of(part))
+        state.steps[p] -= steps
+        state.tokens[p] -= tokens
+        state.settled_s[p] = until_s
+
+    def _is_early(self, p: int, pulled: int) -> bool:
+        """Return whether fragment p's update has to wait: it is due tau steps after its pull."""
+        due_steps = self.rule.due_steps or 0
+        if self.rule.in_step:
+            return self.rule.schedule.steps_since(p, self.state.step) < due_steps
+        return pulled >= 0 and self.state.step < pulled + due_steps
+
+    async def await_due(self) -> None:
+        """Wait, within the deadline, for the update of what was due tau steps ago."""
+        ctx = self.ctx
+        state = self.state
+        seen = 0
+        step = state.step - (self.rule.due_steps or 0)
+        until_s = ctx.now() + ctx.deadline
+        p = self.rule.schedule.due(step)
+        while p is not None and state.heard[p] < step and ctx.now() < until_s:
+            seen = await ctx.mail(seen, until_s - ctx.now())
+            await self.receive()
+
+
+class OverlappedFragments(LearnerFragments):
+    """One learner's fragments where an update comes when it can, and later steps are kept.
+
+    See `gossamer.comm.syncers.overlap` for the syncer's side.
+    """
+
+    async def _answer_requests(self) -> None:
+        for syncer, kind, p in self.ctx.arrived():
+            if kind == "restore":
+                await self._answer_restore(syncer)
+            elif kind == "pull":
+                pull = newest(self.ctx, syncer, kind, numbers=1, part=p)
+                if pull is not None and p < len(self.fragments):
+                    self.state.owed[str(p)] = list(_Pull(syncer, pull.step, *pull.note))
+        await self._answer_owed()
+
+    async def _receive(self) -> None:
+        await super()._receive()
+        await self._answer_owed()
+
+    async def _answer_owed(self) -> None:
+        state = self.state
+        for name in sorted(state.owed):
+            p, pull = int(name), _Pull(*state.owed[name])
+            if self._is_ready(p, pull):
+                del state.owed[name]
+                part = self.fragments[p]
+                await self._answer(pull.syncer, pull.step, part)
+                sent = await self.ctx.compute(gather, self._stepped, part.slices)
+                state.residuals[_SENT + name] = sent
+                state.sent[name] = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
+
+    def _is_ready(self, p: int, pull: _Pull) -> bool:
+        """Return whether this learner has trained enough on the version that is asked for."""
+        state = self.state
+        if int(state.versions[p]) < pull.version:
+            # The pull has overtaken the update, unless that was sent before this learner came.
+            return not state.heard[p] and str(p) not in state.sent
+        # A pseudo-gradient of carried steps alone is stale, and the outer momentum would overshoot.
+        carried = state.carried.get(str(p), 0)
+        return int(state.steps[p]) - carried >= max(1, carried // 2)
+
+    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
+        state = self.state
+        name = str(part.index)
+        sent, counters = state.residuals.pop(_SENT + name, None), state.sent.pop(name, None)
+        if merged and counters is not None:
+            steps, tokens, until_s = counters
+            await self.ctx.compute(self._write, part, values, sent)
+            self._settle(part, merged, int(steps), int(tokens), until_s)
+        else:
+            await super()._update(part, values, merged)
+        state.carried[name] = int(state.steps[part.index])
+        if name in state.owed and _Pull(*state.owed[name]).step <= state.heard[part.index]:
+            del state.owed[name]  # its merge is over

@@ -1,0 +1,36 @@
+"""The settings of Decoupled DiLoCo that its learners and syncers exchange fragments by."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossamer.mixing.schedule import Schedule
+
+
+@dataclass(frozen=True, kw_only=True)
+class MergeRule:
+    """When fragments are pulled, merged and applied; see `gossamer.methods.decoupled_diloco`.
+
+    Args:
+        due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.overlap`).
+        in_step: learners wait for an update that is late.
+        beside: each syncer is at the site of its own learners.
+    """
+
+    schedule: Schedule
+    due_steps: int | None
+    quorum: int
+    grace: float
+    blend: float
+    in_step: bool
+    beside: bool
+
+    def answer_part(self, fragment: int, learner: int = 0) -> int:
+        """Return the `part` of an answer's letter, such that no awaited one replaces another.
+
+        Args:
+            learner: whose answer it is, where a syncer relays it.
+        """
+        if self.due_steps is not None:
+            return learner
+        return learner * self.schedule.num_fragments + fragment

@@ -1,0 +1,218 @@
+"""A syncer's side of Decoupled DiLoCo's letters: it pulls, restores and broadcasts fragments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, ClassVar
+
+from torch import Tensor
+
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import make_room
+from gossamer.comm.syncers.letters import (
+    LOST,
+    Letter,
+    LetterContext,
+    payload_of,
+)
+from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, UpdateNote
+from gossamer.comm.syncers.overlap import OverlappedPulls
+from gossamer.comm.syncers.reports import (
+    Pulled,
+    Reports,
+    warn_of_restoring,
+)
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.shards import (
+    ByFragment,
+    ByLearner,
+)
+from gossamer.comm.syncers.token_budget import Tally
+from gossamer.mixing.fragments import Fragment
+from gossamer.training.layout import gather
+
+
+@dataclass(kw_only=True)
+class SyncerState(MethodState):
+    """Theta [P], its momentum [P]; versions [fragments]: steps of the last merges; steps done.
+
+    `merged_in` (its version) and `merged_tokens` [fragments, M] are of the last merge that a
+    learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
+    the fragment of the last merge: a state is saved before it is broadcast. In a syncer's own
+    process Theta and its momentum are only of its share (`syncer_share`).
+    """
+
+    by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
+    in_parts: ClassVar[tuple[str, ...]] = ("point", "momentum")
+
+    point: Tensor
+    momentum: Tensor
+    versions: Tensor
+    merged_in: Tensor
+    merged_tokens: Tensor
+    reports: dict[str, Any] = field(default_factory=dict)
+    step: int = 0
+    newest: int | None = None
+    trained: dict[str, int] = field(default_factory=dict)
+
+    def note_lost(self) -> None:
+        self.versions.fill_(LOST)
+
+
+class SyncerFragments:
+    """One syncer's fragments, and its letters about them.
+
+    Args:
+        take_step: takes the outer step on a fragment of the state.
+    """
+
+    def __init__(
+        self,
+        ctx: LetterContext,
+        state: SyncerState,
+        rule: MergeRule,
+        fragments: tuple[Fragment, ...],
+        take_step: Callable[[Fragment, Tensor], None],
+    ) -> None:
+        self._ctx = ctx
+        self._state = state
+        self._rule = rule
+        self._fragments = fragments
+        self.shards = (
+            ByLearner(ctx, state, rule, fragments, take_step=take_step, tell=self._send_update)
+            if rule.beside
+            else ByFragment(ctx, state, rule)
+        )
+        self._tally = Tally(ctx, state.trained) if ctx.tokens is not None else None
+        known = state.reports if ctx.continues else {}
+        self._reports = (
+            OverlappedPulls(
+                ctx,
+                self.shards,
+                fragments,
+                rule.schedule,
+                minimum=rule.quorum,
+                meanwhile=self._meanwhile,
+                known=known,
+            )
+            if rule.due_steps is None
+            else Reports(
+                ctx,
+                minimum=rule.quorum,
+                in_step=rule.in_step,
+                due_steps=rule.due_steps,
+                meanwhile=self._meanwhile,
+                known=known,
+            )
+        )
+
+    async def _meanwhile(self) -> None:
+        await self.shards.serve()
+        if self._tally is not None:
+            self._tally.update()
+
+    async def repeat_broadcasts(self) -> None:
+        """At the start: send the merge that was saved last; after a crash, all that may be lost."""
+        state = self._state
+        untold = state.newest if self._ctx.continues else None
+        for part in self._fragments if state.step else ():
+            if self.shards.merges(part) and untold in (None, part.index):
+                await self._send_update(part, state.step)
+
+    async def gather_and_pull(self) -> Pulled:
+        """Return the answers for the next merge, and advance the state to its global step."""
+        state = self._state
+        while True:
+            if isinstance(self._reports, OverlappedPulls):
+                pulled = await self._reports.next(state.step)
+            else:
+                pulled = await self._pull_quorum()
+            part = pulled.part
+            is_outdated = self.shards.is_outdated(part, pulled.answers, self._rule.schedule.period)
+            if not is_outdated or await self._restore(part, pulled.answers):
+                # Later than its last merge, even if another syncer has made that, and counts ahead.
+                state.step = max(pulled.step, int(state.versions[part.index]) + 1)
+                make_room(state, pulled.learners)
+                return pulled
+            state.step = pulled.step
+
+    async def _pull_quorum(self) -> Pulled:
+        """Gather each step's reports until a fragment is due; pull it from those in time."""
+        while True:
+            step = self._state.step + 1
+            due = self._rule.schedule.due(step)
+            if due is not None and self.shards.merges(part := self._fragments[due]):
+                learners = await self._reports.gather(step, grace=self._rule.grace)
+                take = partial(self.shards.answer, part=part, step=step)
+                answers = await self._reports.pull(learners, step, due, take)
+                return Pulled(part, step, learners, answers)
+            await self._reports.gather(step, grace=0.0)
+            self._state.step = step
+
+    async def _restore(self, part: Fragment, answers: list[Letter]) -> bool:
+        """Restore a fragment from the learner with its latest merge; return whether it came."""
+        if not answers or self.shards.awaits_copy(part):
+            return False
+        ahead = max(answers, key=lambda answer: AnswerNote.of(answer).version)
+        take = partial(self.shards.received, part=part)
+        came = await self._reports.pull((ahead.src,), ahead.step, part.index, take, kind="restore")
+        if not came:
+            return False
+        received = max(came, key=lambda letter: RestoreNote(*letter.note).version)
+        await self._ctx.compute(self.shards.restore, part, received)
+        warn_of_restoring(self._ctx, received.src)
+        if self._tally is not None:
+            self._tally.raise_to(RestoreNote(*received.note).trained)
+        return True
+
+    async def outer_gradients(self, pulled: Pulled) -> list[Letter]:
+        """Return the answers that may be merged, with their pseudo-gradients as payloads."""
+        given = await self.shards.outer_gradients(pulled.part, pulled.answers)
+        if self._rule.due_steps is not None:
+            return given
+        # Work on an older version would undo the merges since.
+        return [answer for answer in given if not self._is_behind(answer, pulled.part)]
+
+    def _is_behind(self, answer: Letter, part: Fragment) -> bool:
+        return AnswerNote.of(answer).version < int(self._state.versions[part.index])
+
+    def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
+        """Record a merge of these tokens and steps; return whether its result is to be sent now."""
+        self._ctx.record("merged_learners", float(len(merged)))
+        for tokens, steps in merged:
+            self._ctx.record("merged_tokens", float(tokens))
+            self._ctx.record("merged_steps", float(steps))
+        lacks = any(self._is_behind(answer, pulled.part) for answer in pulled.answers)
+        pulled.answers.clear()  # or they would take up memory beside those of the next merge
+        return self._reports.may_tell(pulled.part.index, repeats=lacks and not merged)
+
+    async def save(self, part: Fragment) -> None:
+        """Save the state after a merge of this fragment."""
+        self._state.reports = self._reports.known()
+        self._state.newest = part.index
+        await self._ctx.checkpoint(self._state)
+
+    async def broadcast(self, part: Fragment) -> None:
+        """Send a merge to the other syncers that hold the fragment, and to the learners."""
+        await self.shards.hand_on(part, self._state.step)
+        await self._send_update(part, self._state.step)
+
+    async def _send_update(self, part: Fragment, step: int) -> None:
+        """Send a fragment to this syncer's learners, as of a global step."""
+        ctx = self._ctx
+        state = self._state
+        p = part.index
+        version = int(state.versions[p])
+        if version == LOST:
+            return
+        payload = await ctx.compute(lambda: payload_of(ctx, gather(state.point, part.slices)))
+        learners = self.shards.learners()
+        make_room(state, learners)
+        merged_in = state.merged_in[p].tolist()
+        merged_tokens = state.merged_tokens[p].tolist()
+        for learner in learners:
+            if self._rule.beside or not self._reports.skips(learner, p):
+                note = UpdateNote(version, merged_in[learner], merged_tokens[learner])
+                ctx.post(learner, "update", payload, step=step, part=p, note=note)
