@@ -533,7 +533,7 @@ def status(**worker: Any) -> dict[str, Any]:
     row = {
         "worker": 0, "role": "worker", "address": "127.0.0.1:1", "alive": True, "phase": "running",
         "incarnation": 1, "round": 4, "rounds_completed": 4, "progress_age_s": 0.5, "loss": 2.5,
-        "utilization": 0.75, "blocked_s": 61.0, "bytes_sent": 3_000_000,
+        "utilization": 0.75, "goodput": 0.6, "blocked_s": 61.0, "bytes_sent": 3_000_000,
         "donor": None, "joiners": (), "why": "",
     }  # fmt: skip
     whole = Status(
@@ -555,7 +555,7 @@ def test_the_view_shows_who_is_there_and_how_far() -> None:
     text = rendered(status(), {})
     assert "4 of 8 rounds, about 10 s left" in text and "waiting for the others" in text
     row = next(line for line in text.splitlines() if line.startswith("0"))
-    assert row.split() == ["0", "running", "yes", "4", "2.500", "75%", "1.0", "min", "3", "MB"]
+    assert " ".join(row.split()) == "0 running yes 4 2.500 75% 60% 1.0 min 3 MB"
     assert "starting" in text.splitlines()[-1]  # worker 1 has not joined yet
 
 
@@ -663,6 +663,7 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
         assert summary[key] == simulated[key], key
     assert set(simulated) - set(summary) == {"consensus_l2_inner"}
     assert summary["world"] == "cluster" and 0 < summary["utilization"] < 1
+    assert 0 < summary["goodput"] <= summary["utilization"]
     real = RunFolder(folder / "real")
     assert real.summary() == summary
     assert torch.equal(real.worker_parameters(), RunFolder(folder / "sim").worker_parameters())

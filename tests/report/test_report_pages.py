@@ -110,6 +110,7 @@ def test_the_table_has_the_numbers_of_the_run(crashed: Record) -> None:
     last, measured = lines_of("o", "round")[-1], lines_of("o", "measure")[-1]
     due = [
         measured["eval_loss"], math.exp(measured["eval_loss"]), 100 * last["utilization"],
+        100 * last["goodput"],
         last["time_s"], last["bytes_sent_total"] / 3 / 1e6, measured["consensus_l2"],
         measured["js_distance"], lines_of("o", "end")[0]["summary"]["failed_transfers"],
         *(line["time_s"] for kind in ("lost", "warning", "joined") for line in lines_of("o", kind)),

@@ -395,4 +395,8 @@ class Context(Outlet, Protocol):
         """Publish `state`: for checkpoints, donors and measurements. `rounds` calls it."""
 
     def record(self, name: str, value: float) -> None:
-        """Record a metric of this worker in this round."""
+        """Record a metric of this worker in this round.
+
+        "discarded_s" is for seconds of training whose work will not reach the model: they count
+        against goodput.
+        """

@@ -187,6 +187,10 @@ def coordinator(
 
 def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
     """Print how a coordinator's run ended. Raises `Interrupted` or `RunFailed` unless well."""
+    from gossamer.report.cluster_view import goodput_line
+
+    if line := goodput_line(status.model_dump(mode="json")):
+        print_note(line)
     if status.phase != "ended":
         but = " without --begin-again" if begin_again else ""
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")

@@ -59,13 +59,13 @@ def status(
         print_json(answer)
         return
     from gossamer.cluster.net.certs import describe_peer
-    from gossamer.report.cluster_view import worker_table
+    from gossamer.report.cluster_view import goodput_line, worker_table
     from gossamer.report.event_lines import event_line
     from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.tables import stdout_console
 
     console = stdout_console()
-    for line in _headlines(answer):
+    for line in filter(None, (*_headlines(answer), goodput_line(answer))):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
     if (

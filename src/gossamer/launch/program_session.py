@@ -301,6 +301,7 @@ class ProgramSession(Session):
             "workers": len(rows),
             "train_loss": _mean(row.loss for row in rows if row.loss is not None),
             "utilization": _mean(row.utilization for row in rows) or 0.0,
+            "goodput": status.goodput,
             "bytes_sent_total": sum(row.bytes_sent for row in status.workers),
             "time_s": self._time_s(),
         }

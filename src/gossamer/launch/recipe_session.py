@@ -21,7 +21,7 @@ from gossamer.launch.programs import Program, RecipeProgram
 from gossamer.launch.resources import Resources
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
-from gossamer.membership.protocol import Role
+from gossamer.membership.protocol import Role, SiteTime
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import evaluation_lines
@@ -123,6 +123,14 @@ class RecipeSession(Session):
     def _time_s(self) -> float:
         return self._totals.time_s(time.monotonic())
 
+    def _goodput(self) -> dict[str, Any]:
+        """Return an event's goodput, and the sums from which a resumed run continues it."""
+        earlier = {} if self._plan.earlier is None else self._plan.earlier.get("site_time")
+        if earlier is None:  # the run began with a release that did not measure it
+            return {"goodput": None}
+        total = SiteTime(**earlier) + self._coordinator.membership.accounts.total()
+        return {"goodput": total.goodput, "site_time": total.model_dump()}
+
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         now_s = time.monotonic()
         if worker not in self._workers and kind in ("merged", "stopped", "end"):
@@ -154,6 +162,7 @@ class RecipeSession(Session):
         workers = members[: len(self._workers)]
         taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
         for event in self._totals.complete(taking_part, time.monotonic() - delay_s):
+            event.update(self._goodput())
             self._record("round", event)
             if not self._view.is_live:
                 self._view.say(round_line(event, self._num_rounds))
@@ -179,7 +188,7 @@ class RecipeSession(Session):
 
     def _record_stop(self) -> None:
         self._measurer.close()
-        self._record("stopped", self._totals.standing(time.monotonic()))
+        self._record("stopped", self._totals.standing(time.monotonic()) | self._goodput())
 
     def _final_vectors(self) -> list[Vectors]:
         """Return the results that make up the run's model. Raises `RunFailed` without them."""
@@ -226,6 +235,7 @@ class RecipeSession(Session):
             "worker_eval_losses": None,
             **measured,
             **totals,
+            "goodput": self._goodput()["goodput"],
             "lost": self._losses,
             "failure": self._coordinator.status().failure or None,
             "seed": plan.recipe.seed,

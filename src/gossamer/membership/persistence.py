@@ -50,6 +50,7 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
         "log": membership.log.dump(),
         "seats": [record.dump() for record in membership.seats],
         "losses": [loss.model_dump(mode="json") for loss in membership.losses],
+        "accounts": membership.accounts.dump(),
         "leaving": sorted(membership.leaving.union(membership.were_leaving if is_settling else ())),
     }
 
@@ -71,6 +72,7 @@ def load(
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
     membership.seats = [MemberRecord.load(record, now_s) for record in saved["seats"]]
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
+    membership.accounts.load(saved.get("accounts", []))
     # The drained processes may have ended meanwhile; new ones are meant to continue the run.
     (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
     for record, lease in zip(membership.seats, saved.get("leases", ()), strict=False):

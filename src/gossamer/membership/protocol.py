@@ -253,6 +253,32 @@ class Figures(Message):
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
 
 
+class Effort(Message):
+    """The times of one process since its first round; see `membership.goodput`."""
+
+    process: Short  # tells it from the others that have had its peer id
+    time_s: Seconds
+    useful_s: float  # of training whose work was not discarded or lost; a syncer only discards
+    settled_s: float  # the same at its last boundary: a crash loses the rest
+    rounds: Counter  # completed at that boundary
+    round_s: float  # useful time of the round before it
+
+
+class SiteTime(Message):
+    """The time of one site or several, and the part of it whose work reaches the model."""
+
+    useful_s: float = 0.0
+    time_s: Seconds = 0.0
+
+    def __add__(self, other: SiteTime) -> SiteTime:
+        return SiteTime(useful_s=self.useful_s + other.useful_s, time_s=self.time_s + other.time_s)
+
+    @property
+    def goodput(self) -> float | None:
+        """Return the useful share of the time; None if no time has passed."""
+        return min(1.0, max(0.0, self.useful_s / self.time_s)) if self.time_s else None
+
+
 class PairRate(Message):
     """The path between two processes, and the rate that payload has recently achieved on it."""
 
@@ -286,6 +312,7 @@ class Standing(Figures):
     blame: Blame | None = None  # in this round
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
+    effort: Effort | None = None  # None: before its first round
 
 
 class Report(Standing, FromProcess):
@@ -296,6 +323,7 @@ class Accepted(Message):
     """The answer to a request that was accepted; `revision` is that of the newest view."""
 
     revision: Counter
+    earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
 
 
 class ReassignRequest(FromProcess):
@@ -324,6 +352,7 @@ class LeaveRequest(FromProcess):
     left_out: tuple[Index, ...] = ()  # workers without which its last average was repeated
     failure: Text = ""  # of one that has finished: why its result is spoilt; empty if it is not
     mixing: Mixing = Mixing()  # of a worker that has finished
+    effort: Effort | None = None  # as reports lag
 
 
 class DismissRequest(Message):
@@ -359,6 +388,7 @@ class WorkerStatus(Figures):
     why: Text  # how it was lost; empty where it was not
     waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()
+    goodput: float | None = None  # over all its processes; None: it has not trained
 
 
 class Event(Message):
@@ -387,6 +417,7 @@ class Status(Message):
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
+    goodput: float | None = None  # of all sites; None: nobody has trained
 
 
 class Announcement(Message):

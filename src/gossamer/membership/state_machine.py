@@ -41,9 +41,11 @@ from gossamer.membership.eviction import (
     of_overdue,
 )
 from gossamer.membership.exchanges import split_of
+from gossamer.membership.goodput import Accounts
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import (
     LEAD_ROUNDS,
+    Effort,
     Entry,
     Figures,
     FromProcess,
@@ -98,6 +100,7 @@ class Membership:
         self.log = MemberLog((), lead=LEAD_ROUNDS)
         self.seats = new_records(plan)
         self.losses: list[Loss] = []
+        self.accounts = Accounts(range(plan.num_workers, plan.num_planned))
         self.leaving: set[int] = set()  # being drained, see `drain`
         self.were_leaving: set[int] = set()  # before a restart; holds if one of them is still there
         self.overdue: dict[int, str] = {}  # by peer id: why its lease is over, if it is kept
@@ -257,6 +260,7 @@ class Membership:
         record.figures = {name: getattr(report, name) for name in Figures.model_fields}
         record.pairs = tuple(pair for pair in report.pairs if pair.destination == record.worker)
         record.pairs_left_out = report.pairs_left_out
+        self._note_effort(record, report.effort, now_s)
         if record.phase == "running":  # a joiner begins in the middle
             every_s = self.plan.report_every_s
             since_s = now_s - record.counted_s
@@ -301,7 +305,9 @@ class Membership:
         record = self.living(request)
         if not record.alive:
             return
+        self._note_effort(record, request.effort, now_s)
         if request.cause == "finished":
+            self.accounts.end(record.worker, "finished")
             record.phase = "finished"
             record.suspicion = None
             record.settling = False
@@ -405,6 +411,12 @@ class Membership:
         # Without a watch stream, only dialling shows that a process has ended.
         dial_at_s = now_s + self.plan.keepalive_s
         record.suspicion = None if record.attached else Suspicion(dial_at_s)
+
+    def _note_effort(self, record: MemberRecord, effort: Effort | None, now_s: float) -> None:
+        """Enter a process's times in the accounts of goodput."""
+        if effort is not None and record.phase in ("joining", "running"):
+            is_founder = record.entry is not None and record.entry.start != "donor"
+            self.accounts.note(record.worker, effort, now_s, is_founder=is_founder)
 
     def _evict_blocker(self, now_s: float) -> None:
         """Evict one worker if a round cannot be completed with it."""
@@ -541,6 +553,7 @@ class Membership:
             and self._has_staying_worker()
         ):
             record.cause = "drained"  # all the same, so it is not awaited
+        self.accounts.end(record.worker, record.cause)
         if not self.is_stopping:  # a drain does not apply to the next process with this id
             self.leaving.discard(record.worker)
         if len(self.were_leaving) < len(self.seats):
@@ -677,6 +690,8 @@ class Membership:
             self.generation = 1 + max(self.generation, *(record.generation for record in workers))
         members = tuple(rounds)
         round_index = min(rounds.values())
+        if not self.plan.num_syncers:  # which keep what was merged
+            self.accounts.go_back(round_index)
         if start == "seed" and self.log.newest_started < 0 and not self.log.of_round(0).workers:
             self.log = MemberLog(members, lead=LEAD_ROUNDS)
         else:

@@ -183,6 +183,7 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
                 _waits_for(record, membership.seats, members.workers),
                 membership.plan.num_rounds,
                 now_s,
+                goodput=membership.accounts.of(record.worker).goodput,
             )
             for record in membership.seats
             if record.incarnation
@@ -191,6 +192,7 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
         failure=next((record.failure for record in membership.seats if record.failure), ""),
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
+        goodput=membership.accounts.total().goodput,
     )
 
 
@@ -218,6 +220,8 @@ def _worker_status(
     waits_for: tuple[int, ...],
     num_rounds: int,
     now_s: float,
+    *,
+    goodput: float | None,
 ) -> WorkerStatus:
     joining = record.phase == "joining" and record.entry is not None
     too_late = record.entry is not None and record.entry.start == "over"
@@ -237,5 +241,6 @@ def _worker_status(
         joiners=joiners,
         why="" if record.alive else record.reason,
         waits_for=waits_for,
+        goodput=goodput,
         unreached=tuple(sorted(record.unreached)) if record.alive else (),
     )

@@ -102,9 +102,20 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
         states: a launcher's state of each process that is not running normally.
     """
     workers = {row["worker"]: row for row in status["workers"]}
-    headings = ("worker", "phase", "in", "rounds", "loss", "utilisation", "blocked", "sent", "note")
-    drop = [headings.index(heading) for heading in ("blocked", "sent", "utilisation", "in")]
-    table = plain_table(None, headings, (), texts=(0, 1, 8), drop=drop)
+    headings: tuple[str, ...] = (
+        "worker",
+        "phase",
+        "in",
+        "rounds",
+        "loss",
+        "utilisation",
+        "goodput",
+    )
+    headings += ("blocked", "sent", "note")
+    drop = [
+        headings.index(heading) for heading in ("blocked", "sent", "in", "utilisation", "goodput")
+    ]
+    table = plain_table(None, headings, (), texts=(0, 1, 9), drop=drop)
     members = status["members"]
     for index in sorted({*range(status["num_workers"]), *workers}):
         row = workers.get(index)
@@ -113,7 +124,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             continue
         state = states.get(index, "")
         if row is None:
-            table.add_row(str(index), Text("starting", "dim"), "", "", "", "", "", "", state)
+            table.add_row(str(index), Text("starting", "dim"), *[""] * 7, state)
             continue
         phase = Text(row["phase"], STYLES.get(row["phase"], ""))
         table.add_row(
@@ -123,6 +134,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             str(row["rounds_completed"]),
             "-" if row["loss"] is None else f"{row['loss']:.3f}",
             f"{row['utilization']:.0%}",
+            "-" if row.get("goodput") is None else f"{row['goodput']:.0%}",
             format_duration(row["blocked_s"]),
             format_bytes(row["bytes_sent"]),
             state or _note(row),
@@ -130,6 +142,15 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
     if failures := [line for row in workers.values() if (line := _failures(row))]:
         table.caption = Text("\n".join(failures), "yellow")
     return table
+
+
+def goodput_line(status: Status) -> str:
+    """Return the run's utilisation and goodput as a line; empty if nobody has trained."""
+    if status["goodput"] is None:
+        return ""
+    shares = [w["utilization"] for w in status["workers"] if _trains(w) and w["utilization"]]
+    used = f"utilisation {sum(shares) / len(shares):.0%}, " if shares else ""
+    return f"{used}goodput {status['goodput']:.0%} (the sites' time whose work reaches the model)"
 
 
 def _failures(row: Mapping[str, Any]) -> str:
@@ -143,7 +164,7 @@ def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | s
     """Return the row of a syncer, which is no member of rounds and counts no rounds."""
     phase = Text(row["phase"], STYLES.get(row["phase"], ""))
     sent = format_bytes(row["bytes_sent"])
-    return [f"syncer {index}", phase, "", "", "", "", "", sent, state or _note(row)]
+    return [f"syncer {index}", phase, *[""] * 6, sent, state or _note(row)]
 
 
 def _note(row: Mapping[str, Any]) -> str:
@@ -170,6 +191,7 @@ def round_line(event: Mapping[str, Any], num_rounds: int) -> str:
         *([] if loss is None else [f"loss {loss:.3f}"]),
         format_workers(event["workers"]),
         f"{event['utilization']:.1%} utilised",
+        *([] if event.get("goodput") is None else [f"{event['goodput']:.1%} goodput"]),
         f"{format_bytes(event['bytes_sent_total'])} sent",
         format_duration(event["time_s"]),
     ]

@@ -64,6 +64,7 @@ class FollowedRun:
             "rounds_done": done,
             "last_train_loss": sum(losses) / len(losses) if losses else None,
             "utilization": sum(w["utilization"] for w in alive) / len(alive) if alive else None,
+            "goodput": answer.get("goodput"),
             "time_s": time_s,
             "bytes_sent": sum(w["bytes_sent"] for w in workers) / answer["num_workers"],
             "failure": None,

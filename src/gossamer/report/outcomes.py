@@ -55,6 +55,7 @@ def row_so_far(settings: Mapping[str, Any], events: Events) -> dict[str, Any]:
         "rounds_done": last.get("round", 0),
         "last_train_loss": last.get("train_loss"),
         "utilization": last.get("utilization"),
+        "goodput": last.get("goodput"),
         "time_s": last.get("time_s", 0.0),
         "bytes_sent": last.get("bytes_sent_total", 0) / workers,
         "failure": failed[0] if failed else None,

@@ -83,6 +83,7 @@ _QUALITY = (
 )
 _COST = (
     Column("utilisation", "utilization", lambda v: f"{v:.1%}"),
+    Column("goodput", "goodput", lambda v: f"{v:.1%}"),
     Column("virtual\n{}", "time_s", _number, units=TIME_UNITS),
     Column("{} sent\n/ worker", "bytes_sent", _number, units=BYTE_UNITS),
     Column("consensus\nL2", "consensus_l2", _number),
@@ -95,7 +96,8 @@ _COST = (
 _DROPPED = (
     *("consensus_l2", "js_distance", "eval_perplexity", "eval_bits_per_byte", "retries", None),
     *("above_lowest_half", "above_lowest", "equal_time_eval_loss", "failed_transfers"),
-    *("eval_excess_loss", "utilization", "eval_accuracy", "bytes_sent", "rounds_done", "time_s"),
+    *("eval_excess_loss", "utilization", "goodput", "eval_accuracy", "bytes_sent"),
+    *("rounds_done", "time_s"),
 )
 
 

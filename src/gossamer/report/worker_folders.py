@@ -34,6 +34,7 @@ def worker_row(folder: Path) -> dict[str, Any]:
         "rounds_done": last.get("round", 0),
         "last_train_loss": last.get("train_loss"),
         "utilization": last.get("utilization"),
+        "goodput": summary.get("goodput", last.get("goodput")),
         "time_s": last.get("time_s", 0.0),
         "bytes_sent": last.get("bytes_sent_total"),
         "samples": totals.get("samples"),

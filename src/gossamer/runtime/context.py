@@ -586,6 +586,7 @@ class WorkerContext(Outlet, Mail):
         self.round_activity = progress.end_round()
         progress.counter += 1
         progress.rounds_completed = state.rounds_completed
+        progress.settle()
         progress.repeats = False
         progress.in_vain_s = {}
         progress.blame = None

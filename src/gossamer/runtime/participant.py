@@ -178,6 +178,7 @@ class Participant(ABC):
                     raise Interrupted("evicted before it could end in order") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()
+                self.progress.lose_round()
                 self.progress.round_started = -1  # or it would seem to take part already
                 self._counts_anew = True  # as a coordinator that has lost its store does
                 await self._join()

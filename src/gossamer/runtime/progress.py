@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
+from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 
 
@@ -107,6 +108,10 @@ class Progress(Activity):
     loss: float | None = None  # mean training loss of the newest round; None where not finite
     counter: int = 0  # steps, messages received, boundaries, and what `count` adds
     repeats: bool = False  # an average of this round has failed, or waited for a deadline
+    lost_s: float = 0.0  # of training whose work a crash or an eviction has undone
+    settled_s: float = 0.0  # useful time at the last boundary
+    settled_rounds: int = 0  # completed there
+    round_useful_s: float = 0.0  # of the round before it
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -115,6 +120,30 @@ class Progress(Activity):
         self.blame: Blame | None = None  # in this round
         self._moved = 0
         self._letter_waits = 0
+
+    def train_s(self) -> float:
+        """Return the time in which it has trained."""
+        return self.train_ns / 1e9
+
+    def discarded_s(self) -> float:
+        """Return the training time whose work the method has discarded."""
+        return self.records.get(DISCARDED, (0.0, 0.0))[1]
+
+    def useful_s(self) -> float:
+        """Return the training time whose work reaches the model; see `membership.goodput`."""
+        return self.train_s() - self.discarded_s() - self.lost_s
+
+    def settle(self) -> None:
+        """Note a boundary: the work before it outlives this process."""
+        useful_s = self.useful_s()
+        if self.rounds_completed != self.settled_rounds:
+            self.round_useful_s = useful_s - self.settled_s
+        self.settled_s = useful_s
+        self.settled_rounds = self.rounds_completed
+
+    def lose_round(self) -> None:
+        """Count the training since the last boundary as lost."""
+        self.lost_s += max(0.0, self.useful_s() - self.settled_s)
 
     def count(self) -> None:
         """Count progress of the communication, except during training: that may hang meanwhile."""

@@ -146,6 +146,7 @@ class Boundaries:
             "train_loss": sum(losses) / len(losses) if losses and losses[0] == losses[0] else None,
             "workers": len(boundary.passed_ns),
             "utilization": self._run.utilization(),
+            "goodput": self._run.goodput(self._run.loop.time()),
             "samples_total": sum(stats.samples for stats in self._run.stats),
             "bytes_sent_total": self._run.ledger.total(),
         }

@@ -397,7 +397,7 @@ def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> Saved
         absence=None if absence is None else Absence(**absence),
         letters=saved["letters"],
         disk=saved["disk"],
-        stats=Lifetime(**saved["stats"]),
+        stats=Lifetime(**{"has_goodput": False, **saved["stats"]}),
         chain=saved["chain"],
         progress={name: saved[name] for name in PROGRESS},
     )

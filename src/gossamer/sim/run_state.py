@@ -16,6 +16,7 @@ from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
+from gossamer.membership.protocol import SiteTime
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
@@ -54,9 +55,21 @@ class Lifetime(Progress):
     alive_since_ns: int | None = None
     alive_ns: int = 0  # of earlier processes
     finished_ns: int | None = None
+    first_ns: int | None = None  # when it first took part
+    drained_ns: int | None = None
+    has_goodput: bool = True  # False: it began with a release that did not measure that
+
+    def go_back(self, round_index: int) -> None:
+        """Count the rounds after `round_index` as lost, as the run begins again from there."""
+        if self.settled_rounds > round_index:
+            undone_s = (self.settled_rounds - round_index) * self.round_useful_s
+            self.lost_s += undone_s
+            self.settled_s -= undone_s
+            self.settled_rounds = round_index
 
     def ends(self, now_ns: int) -> None:
         """Note that its process ends now."""
+        self.lose_round()
         if self.alive_since_ns is not None:
             self.alive_ns += now_ns - self.alive_since_ns
             self.alive_since_ns = None
@@ -262,6 +275,8 @@ class RunState:
         stats = self.stats[worker]
         if stats.alive_since_ns is None:
             stats.alive_since_ns = self.loop.time_ns()
+        if stats.first_ns is None:
+            stats.first_ns = self.loop.time_ns()
         self.in_method.add(worker)
         self.notify_syncers()
 
@@ -316,6 +331,25 @@ class RunState:
         if loss["cause"] not in ("out_of_sync", *LEFT_IN_ORDER):
             self.lost.append(loss)
         self.emit("lost", loss)
+
+    def go_back(self, round_index: int) -> None:
+        """Note that the run begins again from a round."""
+        if not self.syncers:  # syncers keep what was merged
+            for stats in self.stats:
+                stats.go_back(round_index)
+
+    def goodput(self, until_s: float) -> float | None:
+        """Return the goodput up to a time; see `gossamer.membership.goodput`."""
+        if not all(stats.has_goodput for stats in self.stats):
+            return None
+        time_s = 0.0
+        for worker in self.workers:
+            stats = self.stats[worker]
+            first_ns = 0 if worker < self.num_workers else stats.first_ns
+            if first_ns is not None:
+                last_s = until_s if stats.drained_ns is None else stats.drained_ns / 1e9
+                time_s += max(0.0, last_s - first_ns / 1e9)
+        return SiteTime(useful_s=sum(s.useful_s() for s in self.stats), time_s=time_s).goodput
 
     def utilization(self) -> float:
         """Training time over elapsed time, mean over workers, up to now."""

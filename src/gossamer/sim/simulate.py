@@ -398,6 +398,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "train_time_s": sum(train_s) / len(train_s),
         "blocked_time_s": (sum(alive_s) - sum(train_s)) / len(alive_s),
         "utilization": run.utilization(),
+        "goodput": run.goodput(_ended_s(run)),
         "bytes_sent": round(total / len(stats)),
         "bytes_sent_total": total,
         "bytes_by_kind": run.ledger.by_kind(),

@@ -228,11 +228,13 @@ class SimWorker(Worker):
         await super()._run_method(state)
 
     async def _begin(self) -> MethodState:
+        self._run.go_back(0)
         if self._replica.steps_completed or self._took_donation:
             self._run.start_afresh(self.peer_id)
         return self._method.init(self._replica)
 
     async def _resume(self, round_index: int) -> MethodState:
+        self._run.go_back(round_index)
         blank = self._method.init(self._replica)
         return self._disk.load(round_index, self._replica, type(blank))
 

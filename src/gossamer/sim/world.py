@@ -201,6 +201,8 @@ class Simulation:
             self._coordinator.send_event(
                 process, process.leaves(process.cause_of(error), str(error))
             )
+            if isinstance(error, Interrupted):
+                run.stats[worker].drained_ns = run.loop.time_ns()
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
             return self._ends(process, Absence(state.return_ns, "crashed"))

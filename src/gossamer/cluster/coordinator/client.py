@@ -35,6 +35,7 @@ from gossamer.membership.protocol import (
     Announcement,
     Dismissed,
     DismissRequest,
+    Effort,
     JoinReply,
     JoinRequest,
     LeaveCause,
@@ -141,6 +142,7 @@ class Client:
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
         self.connected = False
+        self.answer = Accepted(revision=0)  # to the newest report
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
@@ -301,7 +303,8 @@ class Client:
         if not self._follows.is_set():
             return False
         try:
-            await self._call("Report", Report(**self._identity(), **dict(standing)), Accepted)
+            report = Report(**self._identity(), **dict(standing))
+            self.answer = await self._call("Report", report, Accepted)
         except _Away as error:
             if _code(error) != FORGOTTEN:  # `watch` restores the run
                 self._note_unreachable(str(error))
@@ -327,6 +330,7 @@ class Client:
         left_out: tuple[int, ...] = (),
         failure: str = "",
         mixing: Mixing | None = None,
+        effort: Effort | None = None,
         timeout_s: float = 2.0,
     ) -> bool:
         """Notify the coordinator that this process leaves; return whether it has confirmed that.
@@ -341,6 +345,7 @@ class Client:
             left_out=left_out,
             failure=failure,
             mixing=mixing or Mixing(),
+            effort=effort,
         )
         try:
             async with asyncio.timeout(timeout_s):

@@ -528,7 +528,8 @@ class Coordinator:
         if request.round_started >= 0:  # others join again
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
-        return Accepted(revision=self.membership.revision)
+        earlier = self.membership.accounts.before(request.worker)
+        return Accepted(revision=self.membership.revision, earlier=earlier)
 
     async def _reassign(self, request: ReassignRequest, context: Any) -> View:
         self._certified(context, request.worker)

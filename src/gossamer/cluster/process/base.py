@@ -252,7 +252,8 @@ class Process(Participant):
                 self.stop()
                 main.cancel()
             with suppress(OutOfSync):
-                await self._client.leave(self.cause_of(error), str(error) or type(error).__name__)
+                cause, reason = self.cause_of(error), str(error) or type(error).__name__
+                await self._client.leave(cause, reason, effort=self.progress.effort())
             raise
         finally:
             for task in tasks:
@@ -272,6 +273,7 @@ class Process(Participant):
             left_out=self.left_out,
             failure=failure,
             mixing=self.mixing,
+            effort=self.progress.effort(),
         )
         try:
             if await leave() or self._newest_view().phase == "ended":  # before this process

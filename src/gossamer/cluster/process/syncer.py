@@ -136,6 +136,7 @@ class SyncerProcess(Process):
                 progress=progress.counter,
                 busy=progress.busy_with(),
                 bytes_sent=progress.ledger.total(),
+                effort=self.progress.effort(),
                 **self._rates.for_report(),
             )
             await self._send(standing)

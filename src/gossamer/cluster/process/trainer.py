@@ -14,6 +14,7 @@ import itertools
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -27,7 +28,7 @@ from torch.overrides import TorchFunctionMode
 from gossamer.cluster.job import GradientEngine, PartsEngine, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Busy
+from gossamer.membership.protocol import Busy, Effort
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import Sideline
@@ -82,6 +83,7 @@ class ProcessProgress(Progress):
     began_s: float | None = None  # when it had a state for the first time
     report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
+    process: str = field(default_factory=lambda: uuid.uuid4().hex)
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
@@ -176,6 +178,19 @@ class ProcessProgress(Progress):
     def utilization(self) -> float:
         """Return the training time as a share of the elapsed time."""
         return min(1.0, self.train_s() / max(self.elapsed_s(), 1e-9))
+
+    def effort(self) -> Effort | None:
+        """Return the times from which the coordinator sums goodput; None if there are none yet."""
+        if self.began_s is None and not self.discarded_s():
+            return None
+        return Effort(
+            process=self.process,
+            time_s=self.elapsed_s(),
+            useful_s=self.useful_s(),
+            settled_s=self.settled_s,
+            rounds=self.settled_rounds,
+            round_s=self.round_useful_s,
+        )
 
     def totals(self) -> dict[str, Any]:
         """Return the figures that add up since the process began."""

@@ -38,7 +38,7 @@ from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
-from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, Standing, Status
+from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, SiteTime, Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
@@ -259,6 +259,7 @@ class WorkerProcess(Process, Worker):
                 bytes_sent=progress.ledger.total(),
                 hidden_s=progress.hidden_s(),
                 sent_to=progress.last_sent_to[:PEERS_SHOWN],
+                effort=progress.effort(),
                 **self._rates.for_report(),
             )
             await self._send(standing)
@@ -527,6 +528,7 @@ class WorkerProcess(Process, Worker):
             "round": index,
             "loss": progress.loss,
             "utilization": progress.utilization(),
+            "goodput": self._goodput(),
             "digest": await self._event_digest(state),
             "activity": ctx.round_activity,
             **progress.totals(),
@@ -537,6 +539,11 @@ class WorkerProcess(Process, Worker):
             if self._checkpoints is not None:
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done
+
+    def _goodput(self) -> float | None:
+        """Return this site's goodput so far, with its earlier processes and the time between."""
+        own = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
+        return (self._client.answer.earlier + own).goodput
 
     def _report_boundary(self, fields: dict[str, Any]) -> None:
         """Report a round when the checkpoints up to it are written: listeners read them."""
@@ -605,6 +612,7 @@ class WorkerProcess(Process, Worker):
             "rounds_completed": progress.rounds_completed,
             "train_loss": loss,
             "utilization": progress.utilization(),
+            "goodput": self._goodput(),
             **progress.totals(),
             **progress.of_failures(),
             "failure": self.drift or self._earlier_failure(),

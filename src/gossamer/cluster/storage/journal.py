@@ -72,7 +72,7 @@ class Journal:
                 about = {"worker": self._about["worker"], "round": fields["round"]}
                 self._write("activity", {**about, "time_s": self._totals.time_s(now_s), **activity})
             for event in self._totals.complete([0], now_s):
-                self._write("round", event)
+                self._write("round", {**event, "goodput": fields.get("goodput")})
 
     def _reopened(self) -> list[dict[str, Any]]:
         """Return the events of earlier sessions, and remove a last line that a kill has torn."""

@@ -300,7 +300,9 @@ class AsyncDiLoCo(Method):
             warn_of_restoring(ctx, worker)
         return True
 
-    def _take(self, ctx: LetterContext, state: AsyncServerState, letter: Letter) -> dict[str, int]:
+    def _take(
+        self, ctx: LetterContext, state: AsyncServerState, letter: Letter
+    ) -> dict[str, float]:
         """Apply a worker's outer gradient by one outer step, unless part of it is in the model.
 
         Returns the metrics to record for it.
@@ -313,8 +315,13 @@ class AsyncDiLoCo(Method):
         if int(state.taken[worker]) == UNKNOWN:  # lost with the server's disk
             state.taken[worker] = max(0, taken)
         if taken != int(state.taken[worker]):  # it has not received the model with its last one
-            return {"refused_samples": samples}
-        records = {"merged_samples": samples, "staleness": state.arrivals - version}
+            if self.local_steps != "equal":  # a round lasts as long as the fastest worker's
+                step_ns = min(filter(None, state.step_ns.tolist()), default=0)
+            return {"refused_samples": samples, "discarded_s": self.inner_steps * step_ns / 1e9}
+        records: dict[str, float] = {
+            "merged_samples": samples,
+            "staleness": state.arrivals - version,
+        }
         state.taken[worker] += 1
         state.arrivals += 1
         delayed_nesterov_step_(

@@ -1,0 +1,122 @@
+"""Goodput: the share of the sites' time whose work reaches the model.
+
+    goodput = (training time - time whose work was discarded or lost) / the sites' time
+
+A site's time runs from the run's first round to its end, even while the site is dead, rejoins, or
+has finished early. A site that joins later counts from then on, and a drained one does not count
+while it is away. Methods record what they discard. A crash or an eviction loses the training since
+the last boundary, and a run that goes back to a checkpoint loses the rounds since.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from gossamer.membership.protocol import Effort, SiteTime
+
+DISCARDED = "discarded_s"  # the metric by which a method reports training that it throws away
+
+
+@dataclass
+class _Account:
+    """The work of all processes of one peer id. Times are on the run's clock."""
+
+    effort: Effort  # of its newest process
+    began_s: float  # when that process began
+    since_s: float  # when the site's time began, plus the time for which it was drained
+    earlier_s: float = 0.0  # useful time of the processes before, less rounds that were undone
+    state: str = "running"  # or "finished", "lost", "drained"
+
+    @property
+    def useful_s(self) -> float:
+        effort = self.effort
+        kept_s = min(effort.useful_s, effort.settled_s) if self.state == "lost" else effort.useful_s
+        return self.earlier_s + kept_s
+
+    @property
+    def heard_s(self) -> float:
+        return self.began_s + self.effort.time_s
+
+
+class Accounts:
+    """The coordinator's sums of useful time, over all processes that a run has had.
+
+    The run's clock follows the workers' reports. So it covers an outage of the coordinator, and
+    stands still from a stop to the resume.
+
+    Args:
+        syncers: their peer ids. What they discard counts, and their time does not.
+    """
+
+    def __init__(self, syncers: range) -> None:
+        self._syncers = syncers
+        self._accounts: dict[int, _Account] = {}
+        self._time_s = 0.0
+        self._heard_at_s: float | None = None  # the coordinator's time at `_time_s`
+
+    def note(self, peer_id: int, effort: Effort, now_s: float, *, is_founder: bool) -> None:
+        """Take a process's newest figures; a founder's time counts from the run's beginning."""
+        account = self._accounts.get(peer_id)
+        if account is None or account.effort.process != effort.process:
+            passed_s = effort.time_s if self._heard_at_s is None else now_s - self._heard_at_s
+            began_s = max(0.0, self._time_s + passed_s - effort.time_s)
+            fresh = _Account(effort, began_s, 0.0 if is_founder else began_s)
+            if account is not None:
+                away_s = began_s - account.heard_s if account.state == "drained" else 0.0
+                fresh.since_s = account.since_s + away_s
+                fresh.earlier_s = account.useful_s
+            account = self._accounts[peer_id] = fresh
+        account.effort = effort
+        account.state = "running"
+        if peer_id not in self._syncers and account.heard_s >= self._time_s:
+            self._time_s, self._heard_at_s = account.heard_s, now_s
+
+    def end(self, peer_id: int, cause: str) -> None:
+        """Note that a process has left, or is lost."""
+        if (account := self._accounts.get(peer_id)) is not None and account.state == "running":
+            account.state = cause if cause in ("finished", "drained") else "lost"
+
+    def go_back(self, round_index: int) -> None:
+        """Count the rounds after `round_index` as lost, as the run begins again from there."""
+        for account in self._accounts.values():
+            effort = account.effort
+            if effort.rounds > round_index:
+                account.earlier_s -= (effort.rounds - round_index) * effort.round_s
+                account.effort = effort.model_copy(update={"rounds": round_index})
+
+    def of(self, peer_id: int) -> SiteTime:
+        """Return a site's times; those of one that runs end at its newest report."""
+        account = self._accounts.get(peer_id)
+        if account is None:
+            return SiteTime()
+        until_s = account.heard_s if account.state in ("running", "drained") else self._time_s
+        time_s = 0.0 if peer_id in self._syncers else max(0.0, until_s - account.since_s)
+        return SiteTime(useful_s=account.useful_s, time_s=time_s)
+
+    def before(self, peer_id: int) -> SiteTime:
+        """Return a site's times before its newest process began."""
+        account = self._accounts.get(peer_id)
+        if account is None:
+            return SiteTime()
+        time_s = max(0.0, account.began_s - account.since_s)
+        return SiteTime(useful_s=account.earlier_s, time_s=time_s)
+
+    def total(self) -> SiteTime:
+        """Return the sums over all sites."""
+        return sum(map(self.of, self._accounts), SiteTime())
+
+    def dump(self) -> list[Any]:
+        """Return the accounts as JSON."""
+        return [
+            [peer_id, {**vars(account), "effort": account.effort.model_dump()}]
+            for peer_id, account in self._accounts.items()
+        ]
+
+    def load(self, saved: list[Any]) -> None:
+        """Restore what `dump` returned."""
+        for peer_id, values in saved:
+            account = _Account(**{**values, "effort": Effort(**values["effort"])})
+            self._accounts[peer_id] = account
+            if peer_id not in self._syncers:
+                self._time_s = max(self._time_s, account.heard_s)
