@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import DEADLINE_S, SharedSettings
-from gossamer.recipe.loading import Recipe, recipe_tables
+from gossamer.methods.auto_outer import is_auto, outer_note
+from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values
 from gossamer.utils.files import digest_of_files
+from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials
@@ -76,7 +81,7 @@ def coordinator_of(
     run_id: str | None = None,
     begin_again: bool = False,
 ) -> CoordinatorSettings:
-    """Return the settings of a recipe's coordinator.
+    """Return the settings of a recipe's coordinator; resolve and print its outer values.
 
     Args:
         configuration: the job's, which every worker's must equal.
@@ -86,6 +91,13 @@ def coordinator_of(
         begin_again: with a new run, whatever the store or the workers hold.
     """
     cluster = recipe.cluster
+    stored = None if begin_again else _stored_method(store)
+    if is_auto(recipe.method):
+        method = with_outer_values(recipe, stored).method
+        configuration = {**configuration, "method": method.identity()}
+    is_new = stored is None and run_id is None
+    if is_new and (note := outer_note(recipe.method, recipe.train.workers, recipe.train.rounds)):
+        print_note(note)
     return CoordinatorSettings(
         listen=listen or cluster.fixed_coordinator,
         store=store,
@@ -99,6 +111,15 @@ def coordinator_of(
         run_id=run_id,
         begin_again=begin_again,
     )
+
+
+def _stored_method(path: Path) -> dict[str, Any] | None:
+    """Return the method's settings in a coordinator's store; None if that holds no run."""
+    if not os.path.isfile(path):  # noqa: PTH113 - the coordinator explains a path that is refused
+        return None
+    with closing(Store(path)) as store:
+        saved = store.load()
+    return None if saved is None else saved["identity"]["configuration"].get("method")
 
 
 def credentials_of(folder: Path | str | None, name: str) -> Credentials | None:

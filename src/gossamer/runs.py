@@ -185,7 +185,7 @@ def _recipe_of(given: dict[str, Any]) -> Recipe:
         seed=given["seed"],
         task=ProgramSettings.of(task),
         train=training_of(method, training),
-        method=method,
+        method=simulator.method_of_run(method, training, given["resume"]),
         run=RunSettings(
             numerics=given["numerics"],
             batched=given["batched"],

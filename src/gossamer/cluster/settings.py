@@ -14,6 +14,7 @@ from gossamer.errors import ConfigError
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
+from gossamer.outer.rule import outer_values_in
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
@@ -118,6 +119,12 @@ class CoordinatorSettings(FoundingSettings):
     def keepalive_s(self) -> float:
         """Return the run's keepalive, which all its processes share."""
         return float(self.configuration.get("keepalive_s", KEEPALIVE_S))
+
+    @property
+    def outer(self) -> tuple[float, float] | None:
+        """Return the run's outer values, which processes with `outer = "auto"` adopt."""
+        method = self.configuration.get("method")
+        return outer_values_in(method) if isinstance(method, dict) else None
 
     def plan(self) -> RunSpec:
         """Return the run's size and settings, for the membership. Raises `ConfigError`."""

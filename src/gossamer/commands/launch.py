@@ -198,6 +198,7 @@ def _plan(
 
 
 def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) -> None:
+    from gossamer.measure.overshoot import overshoot_warning
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
 
@@ -206,6 +207,8 @@ def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) ->
     if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
         print_note("this run ignores cluster.listen: on Ray each process takes a free port")
     summary = _run(plan, on, gpus)
+    if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity()):
+        print_note(f"warning: {warning}")
     row = row_of(plan.folder)
     if json:
         print_json(summary)
@@ -219,9 +222,10 @@ def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan
     from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
     from gossamer.launch.recipe_session import LaunchPlan
+    from gossamer.recipe.loading import with_outer_values
     from gossamer.report.run_folder import RunFolder
 
-    recipe = _as_launched(load_cluster_recipe(path, changes))
+    recipe = with_outer_values(_as_launched(load_cluster_recipe(path, changes)))
     job = job_of(recipe)
     _check_machine(recipe, job, on)
     return LaunchPlan(recipe, job, RunFolder.create(out, recipe))

@@ -110,6 +110,7 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
     """Return the run's recipe. Raises `ConfigError` if it or its data differ from the tapes'."""
     from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
+    from gossamer.recipe.loading import with_outer_values
     from gossamer.report.run_folder import RunFolder
     from gossamer.utils.fingerprint import canonical, first_difference
 
@@ -119,7 +120,9 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
             f"their recipe after the folder"
         )
     recipe = RunFolder(run).recipe() if path is None else load_cluster_recipe(path, [])
-    then, now = parts[-1].process["configuration"], job_of(recipe).configuration
+    then = parts[-1].process["configuration"]
+    recipe = with_outer_values(recipe, then["method"])
+    now = job_of(recipe).configuration
     difference = first_difference(then, loads(canonical(now)))
     if difference is not None:
         raise ConfigError(f"the recipe is not that of the run in {str(run)!r}: {difference}")
@@ -128,9 +131,9 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
 
 def _changed(kept: Recipe, changes: list[str]) -> Recipe:
     """Return the recipe with changes that keep the recorded events valid."""
-    from gossamer.recipe.loading import first_difference, with_changes
+    from gossamer.recipe.loading import first_difference, with_changes, with_outer_values
 
-    asked = with_changes(kept, changes)
+    asked = with_outer_values(with_changes(kept, changes))
     for key in FIXED_BY_TAPE:
         if any(change.partition("=")[0].strip() == key for change in changes):
             raise ConfigError(f"{key} cannot change in a replay; --until N stops it after N rounds")

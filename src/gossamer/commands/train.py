@@ -139,7 +139,12 @@ def resumed_recipe(
     may_change: Sequence[str] = RESUMABLE_CHANGES,
 ) -> Recipe:
     """Return the recipe of a resumed run. Raises `ConfigError` if it would be another run."""
-    from gossamer.recipe.loading import first_difference, load_recipe, with_changes
+    from gossamer.recipe.loading import (
+        first_difference,
+        load_recipe,
+        with_changes,
+        with_outer_values,
+    )
 
     kept = folder.recipe()
     if recipe is not None:
@@ -150,6 +155,7 @@ def resumed_recipe(
             asked = asked.model_copy(update={"train": asked.train.model_copy(update=schedule)})
     else:
         asked = with_changes(kept, changes, base=folder.path)
+    asked = with_outer_values(asked, kept.method.identity())
     if folder.is_finished and asked.train.rounds <= kept.train.rounds:
         raise ConfigError(
             f"the run in {str(folder.path)!r} has finished; nothing is left to do (for more rounds "

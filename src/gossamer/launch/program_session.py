@@ -21,6 +21,7 @@ from gossamer.launch.recipe_session import STORE, clear, first_round
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.session import Session, follow
 from gossamer.membership.protocol import Status, WorkerStatus
+from gossamer.methods.auto_outer import is_auto
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import (
@@ -102,6 +103,11 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
         )
     asked = LaunchedProgram(**given, changes=tuple(changes), directory=Path.cwd())
     recipe, _ = asked.resolved()  # which refuses before anything is made
+    if is_auto(recipe.method):  # stored as values, which a resume with other workers keeps
+        values = recipe.method.outer_for(asked.workers, asked.rounds)
+        comma = "," if "=" in asked.method else ":"
+        method = f"{asked.method}{comma}outer=fixed,{str(values).replace(' ', '')}"
+        asked = asked.model_copy(update={"method": method})
     if out is None:
         out = claim_next(recipe.method.name)
     else:

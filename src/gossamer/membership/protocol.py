@@ -418,6 +418,7 @@ class Status(Message):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
+    outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
 
 
 class Announcement(Message):

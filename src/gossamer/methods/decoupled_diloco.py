@@ -94,6 +94,7 @@ from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.comm.syncers.token_budget import SharedRounds
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
 from gossamer.mixing.merge import merge_fragment, token_weight
@@ -107,7 +108,7 @@ PAPER_DUE_STEPS = 2
 EMBEDDINGS = ("embedding*", "*.embedding*", "*embed_tokens*")  # of types that are not torch's
 
 
-class DecoupledDiLoCo(Method):
+class DecoupledDiLoCo(OuterMethod):
     """Decoupled DiLoCo (arXiv:2604.21428)."""
 
     name: ClassVar[str] = "decoupled_diloco"

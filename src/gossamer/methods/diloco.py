@@ -49,7 +49,8 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState, average_outer_gradient
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.auto_outer import OuterMethod
+from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.training.replica import Replica
 
 
@@ -60,7 +61,7 @@ class DiLoCoState(AnchorState):
     equals_parameters: ClassVar[tuple[str, ...]] = ("anchor",)
 
 
-class DiLoCo(Method):
+class DiLoCo(OuterMethod):
     """DiLoCo (arXiv:2311.08105)."""
 
     name: ClassVar[str] = "diloco"

@@ -65,7 +65,8 @@ from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.predictions import group_js_distance
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.auto_outer import OuterMethod
+from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, gather, new_like, scatter
@@ -84,7 +85,7 @@ class FactoredGossipState(MethodState):
     momentum: Tensor
 
 
-class FactoredGossip(Method):
+class FactoredGossip(OuterMethod):
     """Factored Gossip DiLoCo (arXiv:2606.22768)."""
 
     name: ClassVar[str] = "factored_gossip"

@@ -62,11 +62,13 @@ from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbou
 from gossamer.comm.news import News, RoundTime, steps_by_speed
 from gossamer.comm.outer_step import outer_step
 from gossamer.comm.shown import PeerView
+from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
-from gossamer.mixing.consensus import NesterovGossip, check_agreement
+from gossamer.mixing.consensus import NesterovGossip, check_agreement, consensus_rate, stable_choice
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
+from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
@@ -85,7 +87,7 @@ class GASLoCState(MethodState):
     news: list[float] = field(default_factory=list)
 
 
-class GASLoC(Method):
+class GASLoC(OuterMethod):
     """GASLoC (arXiv:2606.11081)."""
 
     name: ClassVar[str] = "gasloc"
@@ -135,9 +137,17 @@ class GASLoC(Method):
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         self.topology.validate_for(num_workers)
-        if not self.allow_unstable:
+        if not self.allow_unstable and self.outer != "auto":
             gossip = NesterovGossip(self.outer_learning_rate, self.outer_momentum)
             check_agreement(self.topology, "metropolis", num_workers, gossip)
+
+    def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
+        self.topology.validate_for(num_workers)
+        gossip = NesterovGossip(*super().outer_for(num_workers, num_rounds))
+        if consensus_rate(self.topology, "metropolis", num_workers, gossip) < 1:
+            return OuterValues(*gossip)
+        stable = stable_choice(self.topology, "metropolis", num_workers, gossip)
+        return OuterValues(*(stable or (1.0, 0.0)))
 
     def temporary_vectors(self, num_workers: int) -> float:
         return 2 + self.topology.mean_degree(num_workers)

@@ -53,7 +53,8 @@ from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState
 from gossamer.errors import ConfigError
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.auto_outer import OuterMethod
+from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
@@ -71,7 +72,7 @@ class StreamingDiLoCoState(MethodState):
     momentum: Tensor
 
 
-class StreamingDiLoCo(Method):
+class StreamingDiLoCo(OuterMethod):
     """Streaming DiLoCo (arXiv:2501.18512)."""
 
     name: ClassVar[str] = "streaming_diloco"

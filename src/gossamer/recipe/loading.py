@@ -22,8 +22,12 @@ from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
+from gossamer.migrations.notices import tell
 from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
+from gossamer.outer.rule import outer_values_in
+from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
 from gossamer.settings import Settings, explain
 from gossamer.sim.compute import Timing
@@ -172,7 +176,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     """
     path = find_recipe(path)
     tables = _for_chosen_method(upgrade_keys(read_toml(path)), overrides)
-    return build_recipe(apply_overrides(tables, overrides), base=path.parent)
+    return build_recipe(_changed(tables, overrides), base=path.parent)
 
 
 def shipped_recipes() -> dict[str, Path]:
@@ -341,6 +345,7 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
         kind, preset = find_method(name)
     shared = _shared_settings(type(recipe.method), kind, dict(recipe.method))
     _refuse_unknown_method_keys(name, kind, given)
+    shared = without_replaced_outer(shared, given)
     method = parse_method({"name": name, **shared, **preset, **given})
     train = recipe.train
     if recipe.run.numerics == "none" and method.makes_own_steps:
@@ -358,7 +363,28 @@ def with_changes(recipe: Recipe, changes: Sequence[str], *, base: Path | None = 
     fields = Training.model_fields  # some defaults depend on other settings, as Muon's momentum
     tables["train"] = {k: v for k, v in tables["train"].items() if v != fields[k].default}
     tables = _for_chosen_method(tables, changes)
-    return build_recipe(apply_overrides(tables, changes), base=base or Path.cwd())
+    return build_recipe(_changed(tables, changes), base=base or Path.cwd())
+
+
+def _changed(tables: dict[str, Any], changes: Sequence[str]) -> dict[str, Any]:
+    """Return a recipe's tables with `key.key=value` overrides applied to them."""
+    method, given = tables.get("method"), apply_overrides({}, changes).get("method")
+    if isinstance(method, dict) and isinstance(given, dict):
+        tables = {**tables, "method": without_replaced_outer(method, given)}
+    return apply_overrides(tables, changes)
+
+
+def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -> Recipe:
+    """Return `recipe` with values in place of `outer = "auto"`.
+
+    Args:
+        stored: the method's settings in the run that is continued, whose values are kept.
+    """
+    kept = outer_values_in(stored or {})
+    method = resolve_outer(recipe.method, recipe.train.workers, recipe.train.rounds, kept)
+    if kept and method is not recipe.method:
+        tell(f'outer = "auto" keeps the values that the run began with: {kept}')
+    return recipe.model_copy(update={"method": method})
 
 
 def with_one_worker(recipe: Recipe) -> Recipe:

@@ -9,7 +9,7 @@ import torch
 
 from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
-from gossamer.recipe.loading import Recipe
+from gossamer.recipe.loading import Recipe, with_outer_values
 from gossamer.recipe.runtime_support import refuse_simulated
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.run_state import count_peers
@@ -50,6 +50,7 @@ def prepare(recipe: Recipe) -> Prepared:
 
     Raises `ConfigError`; leaves nothing behind.
     """
+    recipe = with_outer_values(recipe)
     workers = recipe.train.workers
     training_of(recipe.method, recipe.train)  # refuses what the method would ignore
     task = recipe.task.build(recipe.train)

@@ -151,6 +151,8 @@ class RunProgress:
     def on_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         if kind in ("round", "measure", "end"):
             self.latest.update({name: fields[name] for name in SHOWN if name in fields})
+        elif kind == "start":
+            self._display.say_once(fields.get("note"))
         elif kind == "memory":  # before a run of more than a little
             self._display.say(str(fields["message"]))
         elif kind == "warning" and (self._warnings < WARNINGS_SHOWN or fields.get("is_advice")):

@@ -359,6 +359,11 @@ def saved_history(path: Path) -> list[dict[str, Any]]:
     return list(read_sealed(_folder_in(path)).get("history", ()))
 
 
+def saved_method(path: Path) -> dict[str, Any]:
+    """Return the settings of a checkpoint's method; see `saved_history`."""
+    return dict(read_sealed(_folder_in(path)).get("header", {}).get("method", {}))
+
+
 def _folder_in(path: Path) -> Path:
     check_versions([path], VERSIONS)
     folder = path if (path / STATE).is_file() else newest_whole(path, VERSIONS)

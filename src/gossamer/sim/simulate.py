@@ -14,13 +14,16 @@ from torch import Tensor
 
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
+from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
 from gossamer.membership.records import CHECKPOINTS_KEPT
 from gossamer.membership.settings import FoundingSettings
+from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
+from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
-from gossamer.sim.checkpoint import load_checkpoint
+from gossamer.sim.checkpoint import load_checkpoint, saved_method
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
@@ -113,7 +116,7 @@ def simulate(
     _check_sizes(task, training or Training())
     training = training_of(method, _overridden(training or Training(), workers, rounds))
     settings = SimulationSettings(
-        method=method,
+        method=method_of_run(method, training, resume),
         num_workers=training.workers,
         num_rounds=training.rounds,
         seed=_checked_seed(seed),
@@ -158,6 +161,12 @@ def _overridden(training: Training, workers: int | None, rounds: int | None) -> 
     return Training(**{**training.model_dump(exclude_unset=True), **given})
 
 
+def method_of_run(method: Method, training: Training, resume: Path | str | None) -> Method:
+    """Return the method with values in place of `outer = "auto"`; a resumed run keeps its own."""
+    stored = saved_method(Path(resume)) if resume is not None and is_auto(method) else {}
+    return resolve_outer(method, training.workers, training.rounds, outer_values_in(stored))
+
+
 def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engine]:
     """Return the constructor of the run's engine."""
     if not batched:
@@ -168,14 +177,18 @@ def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engi
 def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> SimulationResult:
     """Run a simulation between its "start" and "end" events, and return its result."""
     run = simulation.state
-    run.emit("start", {"method": run.method.name, "workers": run.num_workers, "seed": run.seed})
+    about = {"method": run.method.name, "workers": run.num_workers, "seed": run.seed}
+    is_new = run.engine.real and not resumes
+    if is_new and (note := outer_note(run.method, run.num_workers, run.num_rounds)):
+        about["note"] = note
+    run.emit("start", about)
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.
     seed = derive_seed(run.seed, "method")
     seeded = run.engine.generators.seeded(seed) if is_alone else nullcontext()
     try:
         with light_collector(), seeded, current_device(run.engine.device):
-            if run.engine.real and not resumes and is_measured_first(run.engine.task):
+            if is_new and is_measured_first(run.engine.task):
                 _measure_start(run)
             simulation.run()
     except Interrupted:
@@ -184,6 +197,8 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
         _explain(error, run)
         raise
     result = _result(run)
+    if warning := overshoot_warning(run.history, dict(run.method)):
+        run.emit("warning", {"message": warning, "is_advice": True})
     run.emit("end", {"summary": result.summary})
     return result
 

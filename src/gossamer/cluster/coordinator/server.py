@@ -261,7 +261,8 @@ class Coordinator:
         """Return the status of the run."""
         now = self._clock.now()
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
-        return status_of(self.membership, now, events)
+        status = status_of(self.membership, now, events)
+        return status.model_copy(update={"outer": self.settings.outer})
 
     async def _tick(self) -> None:
         """Advance the membership's time periodically, which ends the leases that run out."""

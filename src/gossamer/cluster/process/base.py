@@ -22,6 +22,7 @@ from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import Job, StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.process.outer_values import with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.wait_log import WaitLog
@@ -90,7 +91,7 @@ class Process(Participant):
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
-        self.job = job
+        self.job = self._given_job = job
         self._link = link
         self._events = events
         self._engine, self._replica = self._build()
@@ -328,6 +329,7 @@ class Process(Participant):
         status = await self._client.status()
         link = self._link
         self.run_id = status.run_id
+        self.job = with_outer_of_run(self._given_job, status)
         self._take_peer_id(status)
         parameters = self._replica.parameters
         self._transport = GrpcTransport(

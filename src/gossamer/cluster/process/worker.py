@@ -166,6 +166,7 @@ class WorkerProcess(Process, Worker):
             self._reserved_index if self._requested_index is None else self._requested_index
         )
         self.index = self._replica.worker = self.peer_id
+        self._method = self.job.method  # now with the run's outer values
         self._others_train = status.phase == "running"
         if self._home is not None:
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem

@@ -1,0 +1,85 @@
+"""The setting `outer = "auto"`, and its resolution into an outer learning rate and momentum.
+
+A run resolves it once, before its first round, into a method with two fixed values. Only those are
+stored and compared. Where a run has values already, in a checkpoint or at its coordinator, "auto"
+stands for them, so that more rounds, other workers or a later rule change nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Self, TypeGuard
+
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+
+from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
+from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
+
+_FAR = 2.5  # factor between effective rates from which a run is told of the rule's values
+
+
+class OuterMethod(Method):
+    """A method with an outer Nesterov step whose two values can be left to `outer = "auto"`."""
+
+    outer: Literal["fixed", "auto"] = Field(
+        "fixed",
+        description='"auto": choose outer_learning_rate and outer_momentum from the numbers of '
+        'workers and rounds; "fixed": use them as written, or their defaults',
+        json_schema_extra=SHARED,
+    )
+    outer_learning_rate: float = outer_learning_rate()
+    outer_momentum: float = outer_momentum()
+
+    @model_validator(mode="after")
+    def _auto_has_no_values(self) -> Self:
+        for name in OuterValues._fields:
+            if self.outer == "auto" and name in self.model_fields_set:
+                raise ValueError(
+                    f'{name}: {getattr(self, name)} would be ignored, as outer = "auto" chooses '
+                    f"it; leave one of the two out"
+                )
+        return self
+
+    @model_serializer(mode="wrap")
+    def _auto_or_values(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Write either "auto" or the two values, so that stored runs keep their layout."""
+        unused = {"auto": OuterValues._fields, "fixed": ("outer",)}.get(self.outer, ())
+        return {name: value for name, value in dump(self).items() if name not in unused}
+
+    def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
+        """Return the values that "auto" chooses for a new run."""
+        return outer_rule(num_workers, num_rounds)
+
+
+def is_auto(method: Method) -> TypeGuard[OuterMethod]:
+    """Return whether a method's outer values are still to be resolved."""
+    return isinstance(method, OuterMethod) and method.outer == "auto"
+
+
+def resolve_outer(
+    method: Method, num_workers: int, num_rounds: int, kept: tuple[float, float] | None = None
+) -> Method:
+    """Return `method` with values in place of "auto": the run's `kept` ones, or else the rule's."""
+    if not is_auto(method):
+        return method
+    values = OuterValues(*kept) if kept else method.outer_for(num_workers, num_rounds)
+    return method.model_copy(update={"outer": "fixed", **values._asdict()})
+
+
+def outer_note(method: Method, num_workers: int, num_rounds: int) -> str | None:
+    """Return the line for a new run whose values are the rule's, or far from them; else None."""
+    if not isinstance(method, OuterMethod):
+        return None
+    rule = method.outer_for(num_workers, num_rounds)
+    own = outer_values_in(method.identity()) or rule
+    size = f"{num_workers} worker{'s' * (num_workers != 1)} and {num_rounds} round"
+    size += "s" * (num_rounds != 1)
+    if own == rule:
+        return f'{method.name}: {rule} (outer = "auto" for {size})'
+    ratio = own.effective_rate / rule.effective_rate
+    if 1 / _FAR < ratio < _FAR:
+        return None
+    # Without the run's own values, the runs of a sweep share one line.
+    return (
+        f"{method.name}: the outer steps may be too {'long' if ratio > 1 else 'short'} for {size}; "
+        f'outer = "auto" would choose {rule}'
+    )
