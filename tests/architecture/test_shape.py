@@ -152,9 +152,10 @@ def test_a_handler_that_swallows_no_surprise_is_allowed(handler: str) -> None:
 
 
 def method_modules() -> list[str]:
-    """The files of methods: all of the package and its rivals but the base."""
+    """The files of methods: all of the package and its rivals but the base classes."""
     found = pkgutil.walk_packages(methods.__path__, "gossamer.methods.")
-    return [m.name for m in found if not m.ispkg and m.name != "gossamer.methods.base"]
+    bases = ("gossamer.methods.base", "gossamer.methods.auto_outer")
+    return [m.name for m in found if not m.ispkg and m.name not in bases]
 
 
 @pytest.mark.parametrize("name", method_modules())

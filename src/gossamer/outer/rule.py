@@ -34,5 +34,5 @@ def outer_rule(num_workers: int, num_rounds: int) -> OuterValues:
     """Return the values for a run."""
     if num_workers == 1:
         return OuterValues(1.0, 0.0)
-    momentum = round(min(0.9, max(0.0, 1 - 1.5 * (num_workers * num_rounds) ** (-1 / 3))), 2)
+    momentum = round(min(0.9, max(0.0, 1 - 1.4 * (num_workers * num_rounds) ** (-1 / 3))), 2)
     return OuterValues(round(1 - momentum / 3, 2), momentum)

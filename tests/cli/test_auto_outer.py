@@ -1,0 +1,192 @@
+"""`outer = "auto"` is resolved once, printed, stored and kept, and never hides a written value."""
+
+from __future__ import annotations
+
+import json
+import runpy
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import gossamer as gm
+from gossamer.deployment import coordinator_of
+from gossamer.errors import ConfigError
+from gossamer.launch import program_session
+from gossamer.launch.program_recipe import of_user_loops
+from gossamer.measure.overshoot import overshoot_warning
+from gossamer.migrations.notices import tell
+from gossamer.outer.rule import outer_rule, outer_values_in
+from gossamer.recipe.loading import load_recipe, variant, with_changes
+from gossamer.report.run_folder import RunFolder
+from gossamer.tasks.toy import Quadratic, TinyMLP
+from harnesses.command_line import Outcome
+from harnesses.joining import coordinator
+
+AUTO = gm.DiLoCo(inner_steps=2, outer="auto")
+RECIPE = """
+task = {name = "least_squares"}
+train = {workers = 2, rounds = 4, learning_rate = 0.01, batch_size = 256}
+method = {name = "diloco", inner_steps = 2, outer = "auto"}
+"""
+
+
+def simulate(method: gm.Method, rounds: int, **more: Any) -> gm.SimulationResult:
+    given = {"task": TinyMLP(), "workers": 2, "training": gm.Training(schedule="constant")} | more
+    return gm.simulate(method=method, rounds=rounds, **given)
+
+
+@pytest.fixture
+def recipe(folder: Path) -> Path:
+    tell.cache_clear()
+    (folder / "auto.toml").write_text(RECIPE)
+    return folder / "auto.toml"
+
+
+@pytest.mark.parametrize(
+    "name", ["diloco", "streaming_diloco", "LocalM1M2", "gasloc", "decoupled_diloco"]
+)
+def test_a_run_trains_with_the_values_that_it_prints_and_stores(
+    name: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    settings = {"inner_steps": 6} | ({"fragments": 2} if "_" in name else {})
+    auto = simulate(gm.build_method(name, settings | {"outer": "auto"}), 4, out=tmp_path / "run")
+    kept = RunFolder(tmp_path / "run").settings()
+    values = {key: kept[f"method.{key}"] for key in ("outer_learning_rate", "outer_momentum")}
+    assert capfd.readouterr().err.count(f"outer_momentum = {values['outer_momentum']:g}") == 1
+    written, default = (simulate(gm.build_method(name, settings | v), 4) for v in (values, {}))
+    assert torch.equal(auto.parameters, written.parameters)
+    assert not torch.equal(auto.parameters, default.parameters)
+
+
+def test_a_program_that_resumes_with_more_rounds_keeps_its_values(tmp_path: Path) -> None:
+    simulate(AUTO, 4, checkpoint_dir=tmp_path)
+    resumed = simulate(AUTO, 20, resume=tmp_path).parameters
+    fixed = gm.DiLoCo(inner_steps=2, **outer_rule(2, 4)._asdict())
+    assert torch.equal(resumed, simulate(fixed, 20).parameters)
+    assert not torch.equal(resumed, simulate(AUTO, 20).parameters)
+
+
+@pytest.mark.parametrize(("outer", "values"), [("auto", outer_rule(2, 4)), ("fixed", (0.7, 0.9))])
+def test_a_recipe_that_resumes_keeps_its_values(
+    gossamer: Callable[..., Outcome], recipe: Path, outer: str, values: tuple[float, float]
+) -> None:
+    assert gossamer("train", recipe, "--out", "run", "--set", f"method.outer={outer}").code == 0
+    assert gossamer("train", recipe, "--resume", "run", "--set", "train.rounds=20").code == 0
+    assert outer_values_in(RunFolder(Path("run")).recipe().method.identity()) == values
+
+
+def test_each_run_of_a_comparison_has_its_own_values(
+    gossamer: Callable[..., Outcome], recipe: Path
+) -> None:
+    words = "--method gasloc --method local_sgd --sweep train.workers=2,4 --out all"
+    assert gossamer("compare", recipe, *words.split()).code == 0
+    momenta = {run.settings.get("method.outer_momentum") for run in gm.load("all")}
+    assert momenta == {None, *(gm.GASLoC().outer_for(workers, 4)[1] for workers in (2, 4))}
+
+
+def test_a_coordinator_keeps_its_values_and_a_loop_takes_them(tmp_path: Path) -> None:
+    first = gm.DiLoCo(inner_steps=2, outer_learning_rate=0.5, outer_momentum=0.25)
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    with (
+        coordinator(tmp_path, first, workers=1, rounds=1, linger_s=0.1) as address,
+        gm.join(address, method=AUTO, model=model) as run,
+    ):
+        while not run.over:
+            model.weight.data += 1
+            run.step(0.0)
+    assert model.weight.item() == 2 * 0.5 * (1 + 0.25)
+    larger = of_user_loops("diloco:inner_steps=2,outer=auto", 4, 50, [], allowed=(), base=tmp_path)
+    store = tmp_path / "run.sqlite"
+    assert coordinator_of(*larger, store=store).configuration["method"] == first.identity()
+    assert coordinator_of(*larger, store=store, begin_again=True).outer == outer_rule(4, 50)
+
+
+def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
+    given = {"words": ("python",), "method": "diloco:outer=auto", "workers": 2, "rounds": 10}
+    program_session.new_run(given, [], tmp_path / "run")
+    kept = json.loads((tmp_path / "run" / program_session.PROGRAM_JSON).read_text())
+    _, configuration = program_session.LaunchedProgram(**kept | {"workers": 8}).resolved()
+    assert outer_values_in(configuration["method"]) == outer_rule(2, 10)
+
+
+def test_auto_beside_a_value_is_refused(recipe: Path) -> None:
+    with pytest.raises(ConfigError, match=r"outer_momentum.*auto"):
+        gm.DiLoCo(outer="auto", outer_momentum=0.9)
+    with pytest.raises(ConfigError, match=r"outer_momentum.*auto"):
+        load_recipe(recipe, ["method.outer=auto", "method.outer_momentum=0.5"])
+
+
+def test_a_command_line_replaces_the_recipe_and_says_so(
+    recipe: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    auto, change = load_recipe(recipe), ["method.outer_momentum=0.5"]
+    for fixed in (
+        load_recipe(recipe, change),
+        with_changes(auto, change),
+        variant(auto, "diloco:outer_momentum=0.5"),
+    ):
+        assert outer_values_in(fixed.method.identity()) == (0.7, 0.5)
+        assert with_changes(fixed, ["method.outer=auto"]).method == AUTO
+        assert variant(fixed, "diloco:outer=auto").method == AUTO
+    assert "outer_learning_rate" in caplog.messages[0]
+    assert all("auto" in line and "outer_momentum" in line for line in caplog.messages)
+    assert load_recipe(recipe, ["method.name=eager_diloco"]).method == gm.EagerDiLoCo(inner_steps=2)
+
+
+@pytest.mark.parametrize("topology", ["random_pairs", "random_ring", "ring"])
+@pytest.mark.parametrize("workers", [2, 3, 8, 64])
+def test_gasloc_accepts_what_auto_chooses(topology: str, workers: int) -> None:
+    for rounds in (5, 100, 10_000):
+        values = gm.GASLoC(topology=topology).outer_for(workers, rounds)
+        gm.GASLoC(topology=topology, **values._asdict()).validate_for(None, workers)
+
+
+@pytest.mark.parametrize(("workers", "rounds", "lines"), [(2, 10, 1), (4, 100, 0)])
+def test_values_far_from_the_rule_get_one_line(
+    workers: int, rounds: int, lines: int, capfd: pytest.CaptureFixture[str]
+) -> None:
+    simulate(gm.DiLoCo(inner_steps=1), rounds, workers=workers, task=Quadratic())
+    assert capfd.readouterr().err.count("auto") == lines
+
+
+def test_a_run_that_overshoots_says_so(capfd: pytest.CaptureFixture[str]) -> None:
+    """The inner steps reach the optimum, so momentum can only carry the model past it."""
+    training = gm.Training(optimizer="sgd", learning_rate=1.0, clip_norm=0, schedule="constant")
+    more = {"task": Quadratic(condition=1), "training": training, "measure": gm.Measure(every=1)}
+    simulate(gm.DiLoCo(inner_steps=1), 2, **more)
+    assert "in round 1" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("losses", [[], [2], [3, 2, 2.05], [1, 1e-6, 3e-6], [-1, -2], [1, None]])
+def test_noise_is_no_overshoot(losses: list[float]) -> None:
+    events = [{"kind": "measure", "round": n, "eval_loss": loss} for n, loss in enumerate(losses)]
+    assert overshoot_warning(events, {}) is None
+
+
+def test_the_sweep_behind_the_rule_computes_diloco() -> None:
+    sweep = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks" / "outer_sweep.py"))
+    batches = sweep["batches_of"]("fine-tuning", 2, 2)
+
+    class Task:
+        def build(self) -> nn.Module:
+            return nn.ParameterList(sweep["new_weights"]())
+
+        def loss(self, model: Any, batch: torch.Tensor) -> torch.Tensor:
+            return sweep["losses"]([each[None] for each in model], batch[None])[0]
+
+        def train_batch(self, worker: int, step: int) -> torch.Tensor:
+            return batches[step, worker]
+
+        def eval_batches(self) -> list[torch.Tensor]:
+            return [batches[0, 0]]
+
+    training = gm.Training(learning_rate=2e-3, clip_norm=0)
+    run = simulate(gm.DiLoCo(inner_steps=20), 2, task=Task(), training=training)
+    weights = sweep["diloco"](sweep["new_weights"](), batches, 2e-3, [(1, 0), (0.7, 0.9)])
+    loss = sweep["losses"](weights, batches[0, 0].expand(2, -1, -1))[1]
+    assert float(loss) == pytest.approx(run.summary["eval_loss"], rel=1e-3)
