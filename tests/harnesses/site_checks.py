@@ -87,10 +87,10 @@ def moments_move_to_another_site(address: str) -> None:
     values[1].flat.copy_(values[0].flat)
     values[1].give()
     state = UserOptimizer(*optimizers[0], site=site).state_tensors()
-    if site.speaks:
+    if site.is_leader:
         assert state["0.momentum_buffer"].shape == (5, 3)
     forms = site.broadcast(lambda: {"forms": forms_of(state)})["forms"]
-    given = state if site.speaks else {}
+    given = state if site.is_leader else {}
     UserOptimizer(*optimizers[1], site=site).load_state_tensors(given, forms=forms)
     for model, both in zip(models, optimizers, strict=True):
         step(model, *both, seed=9)
@@ -109,7 +109,7 @@ def sharded_points_move_with_the_weights_at_another_site(address: str) -> None:
     donor.mark_points()
     state = donor.state_tensors()
     forms = site.broadcast(lambda: {"forms": forms_of(state)})["forms"]
-    joiner.load_state_tensors(state if site.speaks else {}, forms=forms)
+    joiner.load_state_tensors(state if site.is_leader else {}, forms=forms)
     joiner.move_points()
     for parameter in models[1].parameters():
         slow = optimizers[1].state[parameter]["slow"]
@@ -148,25 +148,25 @@ def values_reach_a_model_after_an_evaluation(address: str) -> None:
         parameter.to_local().detach().add_(1.0)
     values.take()
     assert torch.allclose(values.flat, torch.tensor(2.001))
-    assert values.flat.numel() == (9 + 5 + 3 + 1 if site.speaks else 6 + 2)  # its own rows
+    assert values.flat.numel() == (9 + 5 + 3 + 1 if site.is_leader else 6 + 2)  # its own rows
     site.close()
 
 
 def values_reach_layers_that_are_cut_in_any_direction(address: str) -> None:
     site, model = GroupSite(dist.group.WORLD), tensor_parallel()
     values = UserParameters(model, None, site)
-    site.meet()
-    if site.speaks:
+    site.barrier()
+    if site.is_leader:
         values.whole.copy_(torch.arange(26.0))
-    site.meet()
+    site.barrier()
     given = values.flat.clone()
     values.give()
     assert model[1].weight.to_local().shape == (1, 3 - dist.get_rank())
     state = values.state_dict()
-    if site.speaks:
+    if site.is_leader:
         whole = torch.cat([state[name].reshape(-1) for name in values.layout.names])
         assert whole.tolist() == list(range(26))
-    site.meet()
+    site.barrier()
     values.flat.zero_()
     values.take()
     assert torch.equal(values.flat, given)

@@ -390,7 +390,7 @@ def test_a_site_talks_in_host_memory_whatever_the_default_device(
     def broadcast(tensor: Tensor, src: int, group: object) -> None:
         assert group == "gloo"
         assert tensor.is_cpu
-        if site.speaks:
+        if site.is_leader:
             sent.append(tensor.clone())
         else:
             tensor.copy_(sent.pop(0))
@@ -400,7 +400,7 @@ def test_a_site_talks_in_host_memory_whatever_the_default_device(
     site = GroupSite.__new__(GroupSite)
     site._ranks, site._group, site._control = [0, 1], "nccl", "gloo"
     with default_device("toy"):
-        for site.speaks in (True, False):
+        for site.is_leader in (True, False):
             assert site.broadcast(lambda: {"steps": 3}) == {"steps": 3}
         site.sum([1.0])
     assert sent.pop().is_cpu

@@ -59,7 +59,7 @@ child = os.fork()
 dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=int(child > 0), world_size=2)
 site = GroupSite(dist.group.WORLD)
 site.combine(torch.zeros(2), ((4,),))
-site.meet()
+site.barrier()
 if not child:  # the first rank calls the second while that one exits
     site._shards._thread.join()
     os._exit(0)

@@ -266,7 +266,7 @@ class ClosureEngine(UserEngine):
 
     def _end_turn(self) -> None:
         sums = [self.site.combine(total, self.values.shapes) for total in self._own_sums]
-        self._sums = sums if self.site.speaks else ()
+        self._sums = sums if self.site.is_leader else ()
         self._own_points = self._own_sums = ()
         del sums
         super()._end_turn()

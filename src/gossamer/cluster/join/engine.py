@@ -273,7 +273,7 @@ class UserEngine:
         if self.optimizer is not None:
             self.optimizer.mark_points()
         finish_queued(self.values.device)
-        self.site.meet()
+        self.site.barrier()
 
     def close(self) -> None:
         """Stop watching the user's loop."""
@@ -386,7 +386,7 @@ class UserEngine:
                     self._kept.give(command["kept"], self.replica.kept)
             if command["what"] == "over":
                 self.outcome = EndOfPart(command["summary"], raisable(command["error"]))
-                if self.site.speaks:
+                if self.site.is_leader:
                     self.outcome = self._turns.outcome
                 self.rounds_completed = command["rounds_completed"]
                 self.values.take_parameters(self._behind)  # if an error has ended a round
@@ -422,7 +422,7 @@ class UserEngine:
     def _answer(self, value: object) -> None:
         """Answer the network thread, which may use another stream of the device."""
         finish_queued(self.values.device)
-        self.site.meet()  # it is about to use the shares of all processes
+        self.site.barrier()  # it is about to use the shares of all processes
         self._turns.answer(value)
 
     def _next_command(self) -> dict[str, Any]:

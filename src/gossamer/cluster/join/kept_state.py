@@ -72,7 +72,7 @@ class KeptState:
             )
         self._kept.update(new)
         kept = {n: whole_of(self._site, own) for n, own in fitting.items() if n in self._kept}
-        return kept if self._site.speaks else {}
+        return kept if self._site.is_leader else {}
 
     def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
         for each in changes:
@@ -101,7 +101,7 @@ class KeptState:
                     f"the copied state has {name!r} of shape {list(shape)}, and this model has "
                     f"not; all workers build the same model"
                 )
-            whole = [(wholes[name], (tuple(shape),))] if self._site.speaks else []
+            whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
             (values,) = self._site.divide(whole)
             self._site.write(own, share_of(self._site, shape), values)
         self._kept.update(shapes)

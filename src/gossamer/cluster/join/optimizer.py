@@ -174,7 +174,7 @@ class UserOptimizer:
             name: whole_of(self._site, value) if isinstance(value, Tensor) else value
             for _, name, value in sorted(self._values(), key=lambda entry: entry[1])
         }
-        self._site.meet()
+        self._site.barrier()
         return with_plain_values(kept)
 
     def load_state_tensors(
@@ -194,7 +194,7 @@ class UserOptimizer:
         named: dict[str, Any] = {}
         trained = self._trained()
         forms = forms_of(tensors) if forms is None else forms
-        wholes = [(tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.speaks]
+        wholes = [(tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader]
         for (name, shape, _), share in zip(forms, self._site.divide(wholes), strict=True):
             value = share.clone() if copy else share
             number, of, _ = _parts(name)

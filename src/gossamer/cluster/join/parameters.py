@@ -189,8 +189,8 @@ class UserParameters:
             plain_name(name): whole_of(self._site, own)
             for name, own in exported_tensors(self.model).items()
         }
-        self._site.meet()
-        return {name: whole.cpu() for name, whole in named.items()} if self._site.speaks else {}
+        self._site.barrier()
+        return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
 
     def about(self) -> dict[str, str]:
         """Return the description of the model that must be equal on all workers; see `Replica`.
@@ -212,8 +212,8 @@ class UserParameters:
     def _checksum(self, frozen: Tensor) -> int:
         """Return the checksum of a frozen parameter, on a site's first process."""
         values = whole_of(self._site, frozen)
-        self._site.meet()
-        if not self._site.speaks:
+        self._site.barrier()
+        if not self._site.is_leader:
             return 0
         parts = [values] if unusual_kind(frozen) is None else dense_parts(values)
         return sum(checksum(p.bfloat16() if p.is_floating_point() else p) for p in parts) % 2**64

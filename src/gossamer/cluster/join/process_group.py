@@ -87,7 +87,7 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
 
 
 class GroupSite:
-    """The processes of a process group; its first one speaks for the site. See `Site`.
+    """The processes of a process group; its rank 0 is the leader. See `Site`.
 
     They wait for each other in a second group, which uses gloo. There the process that waits for
     the other sites sends a keepalive at short intervals, and no watchdog ends a long wait. If a
@@ -106,7 +106,7 @@ class GroupSite:
         self._ranks = dist.get_process_group_ranks(group)
         self.size = len(self._ranks)
         self._rank = self._ranks.index(dist.get_rank())
-        self.speaks = self._rank == 0
+        self.is_leader = self._rank == 0
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.
         self._is_everybody = self.size == dist.get_world_size()
@@ -215,13 +215,13 @@ class GroupSite:
             return {"references": [handle.reference for handle in handles]}
 
         shares = [group.shard(each).local for each in self.broadcast(place)["references"]]
-        self.meet()
+        self.barrier()
         return shares
 
     def copy_first(self, vector: Tensor) -> None:
         self._broadcast_tensor(vector)
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         self.sum([0.0])
 
     def _group_for(self, tensor: Tensor) -> dist.ProcessGroup | None:
@@ -239,14 +239,14 @@ class GroupSite:
         self._checked.add(mesh)
 
     def _broadcast_tensor(self, flat: Tensor) -> None:
-        """Broadcast a contiguous tensor from the process that speaks to the site's others."""
+        """Broadcast a contiguous tensor from rank 0 to the site's others."""
         if flat.numel():
             group = self._group_for(flat)
             with self._peers_alive():
                 dist.broadcast(flat.view(torch.uint8), src=self._ranks[0], group=group)
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        if not self.speaks:
+        if not self.is_leader:
             length = torch.empty(1, dtype=torch.int64, device="cpu")
             self._broadcast_tensor(length)
             text = torch.empty(int(length), dtype=torch.uint8, device="cpu")

@@ -380,7 +380,7 @@ class Run:
         self._signals = SavingSignals(is_wanted=may_be_unsaved and self._site.size == 1)
         try:
             self._own.begin()
-            if self._site.speaks:
+            if self._site.is_leader:
                 if note := self._own.values.device_note:
                     _log.warning("%s", note)
                 has_folder = self._options.folder is not None
@@ -391,7 +391,7 @@ class Run:
                 self._result.add_done_callback(lambda done: self._own.end(EndOfPart.of(done)))
             if not self._own.wait():
                 self._raise_failure()
-                if self._site.speaks:
+                if self._site.is_leader:
                     message = (
                         f"the run is over, and nothing is left to train: its last round is in "
                         f"{str(self._options.folder)!r}; for a new run give another `folder=`"
@@ -455,7 +455,7 @@ class Run:
             self._reserved = self._holder = None
 
     def _finish(self, error: BaseException | None) -> None:
-        is_early = error is None and self._site.speaks and not self.over
+        is_early = error is None and self._site.is_leader and not self.over
         if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
             error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
         self._leave(error)
@@ -496,7 +496,7 @@ class Run:
                 stacklevel=2,
             )
         for warning in () if self.over else self._own.new_warnings():  # on all of a site
-            if self._site.speaks:
+            if self._site.is_leader:
                 self._options.events("warning", {"message": warning})
         if callable(loss):
             assert isinstance(self._own, ClosureEngine)
@@ -620,7 +620,7 @@ class Run:
                 self._loop.call_soon_threadsafe(self._stop, error)
             self._own.end(EndOfPart())
         self._thread.shutdown(wait=True)
-        if not self._has_left and self._site.speaks:
+        if not self._has_left and self._site.is_leader:
             done = self._own.outcome
             self._options.events("end", {"summary": None if done is None else done.summary})
         self._options.events.close()

@@ -1,7 +1,7 @@
 """A site: the processes that together are one worker; a single one, or a process group.
 
-Inside a site PyTorch trains the model, in any way that the user has chosen. The first process of a
-site is connected to the coordinator and runs the method; it *speaks* for the site.
+Inside a site PyTorch trains the model, in any way that the user has chosen. Rank 0 of a
+site is connected to the coordinator and runs the method; it is the *leader*.
 
 Each process has a *share* of every tensor: some of its rows, as `fully_shard` cuts them. It keeps
 the outer state of these, and exchanges them with other sites; see `gossamer.sharding`.
@@ -32,14 +32,14 @@ class Site(Protocol):
     All of them call the same methods in the same order.
     """
 
-    speaks: bool
-    """Whether this process speaks for the site."""
+    is_leader: bool
+    """Whether this process is rank 0 of the site."""
 
     size: int
     """Processes in the site."""
 
     sign_every_s: float | None
-    """How often the process that speaks has to send the others a keepalive; None: never."""
+    """How often rank 0 has to send the others a keepalive; None: never."""
 
     def share(self, numel: int, width: int = 1) -> slice:
         """Return this process's elements of a tensor whose rows have `width` elements."""
@@ -69,21 +69,21 @@ class Site(Protocol):
     def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
         """Return the flat vector that consists of all processes' `shares`, without a copy.
 
-        Only the process that speaks gets it, and may use it after the next `meet`. Vectors that are
+        Only rank 0 gets it, and may use it after the next `barrier`. Vectors that are
         made from it lie on the device of the first `shares` that the site has combined.
         """
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
-        """Return this process's shares, flat, of the tensors that the one that speaks passes."""
+        """Return this process's shares, flat, of the tensors that rank 0 passes."""
 
     def copy_first(self, vector: Tensor) -> None:
-        """Overwrite a small vector with that of the process that speaks."""
+        """Overwrite a small vector with that of rank 0."""
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait until all processes have called this."""
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return on all processes what `work` returns on the one that speaks, as JSON.
+        """Return on all processes what `work` returns on rank 0, as JSON.
 
         An error that `work` raises there is raised on all processes.
         """
@@ -98,7 +98,7 @@ class Site(Protocol):
 class LoneProcess:
     """A site of one process."""
 
-    speaks = True
+    is_leader = True
     size = 1
     sign_every_s: float | None = None
 
@@ -127,7 +127,7 @@ class LoneProcess:
     def copy_first(self, vector: Tensor) -> None:
         return
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         return
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
@@ -149,12 +149,12 @@ def share_of(site: Site, shape: Sequence[int]) -> slice:
 
 
 def whole_of(site: Site, own: Tensor) -> Tensor:
-    """Return a tensor that the site holds, for the process that speaks; see `Site.combine`."""
+    """Return a tensor that the site holds, for rank 0; see `Site.combine`."""
     is_ordinary = type(own.data) is Tensor and own.layout is torch.strided and not own.is_quantized
     if not hasattr(own, "to_local") and (own.numel() < FEW_VALUES or not is_ordinary):
         return own.data
     whole = site.combine(site.read(own, share_of(site, own.shape)), (tuple(own.shape),))
-    return whole.view(own.shape) if site.speaks else whole
+    return whole.view(own.shape) if site.is_leader else whole
 
 
 def local_part(own: Tensor) -> Tensor:
@@ -231,4 +231,4 @@ def raisable(description: dict[str, Any] | None) -> GossamerError | None:
             )  # some types make their text of other things
             vars(error).update(description["about"])
             return error
-    return RunFailed(f"the process that speaks for this site has ended: {description['text']}")
+    return RunFailed(f"rank 0 of this site has ended: {description['text']}")
