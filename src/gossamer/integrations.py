@@ -18,6 +18,7 @@ Accelerate and Lightning Fabric need no callback: pass the results of `accelerat
 
 from __future__ import annotations
 
+import copy
 import inspect
 import sys
 import warnings
@@ -33,6 +34,7 @@ from torch import Tensor, nn
 from torch.utils.data import DistributedSampler, IterableDataset
 
 from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.run_length import LENGTHS_APART
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.shell import needs_extra
 
@@ -49,8 +51,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     The run's state has the Trainer's model, optimizer and learning-rate schedule, however they were
     made. Training lasts as long as the run: `max_steps` is `run.num_steps` unless it was given, and
-    the Trainer stops with the run. The other workers wait during evaluations and while the Trainer
-    saves checkpoints. A worker that joins later or returns shuffles its data in another order.
+    the Trainer stops with the run, after any number of steps if `train.tokens` ends that.
+    The other workers wait during evaluations and while the Trainer saves checkpoints.
+    A worker that joins later or returns shuffles its data in another order.
     If `train()` fails or is interrupted, the worker leaves the run at once.
 
     Args:
@@ -67,6 +70,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._losses = _Losses()
         self._has_started = False
         self._lasts_as_the_run = False
+        self._has_open_end = False  # the Trainer's epochs are not limited
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Let the Trainer's schedule span the run, and a failure of its `train` end this worker."""
@@ -74,6 +78,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             args.max_steps = self._run.num_steps
         if (trainer := _calling_trainer()) is not None:
             self._leave_if_train_fails(trainer)
+            if self._run.tokens is not None:
+                _plan_open_end(trainer, self._run.num_workers)
+                self._has_open_end = True
 
     def _leave_if_train_fails(self, trainer: Any) -> None:
         """Wrap the Trainer's `train`, which calls no callback when it raises."""
@@ -113,6 +120,12 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 "auto_find_batch_size: the Trainer has run out of memory, and would begin again "
                 "within the run; leave it out, and give a smaller `per_device_train_batch_size`"
             )
+        if self._run.tokens is not None and not self._has_open_end:
+            raise ConfigError(
+                "train.tokens ends this run, and the Trainer has planned a fixed number of steps: "
+                "give the GossamerCallback to `Trainer(..., callbacks=[...])` instead of adding it "
+                "later"
+            )
         if args.max_steps <= 0:
             raise ConfigError(
                 "the Trainer has planned its steps without this run: give the GossamerCallback to "
@@ -129,11 +142,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._has_started = True
         if state.global_step and not args.lr_scheduler_type.startswith("constant"):
             _check_resumed(self._run, "resume_from_checkpoint", state.global_step, args.max_steps)
-        self._lasts_as_the_run = args.max_steps == self._run.num_steps
+        self._lasts_as_the_run = _lasts_as(self._run, args.max_steps)
         self._follow_run(state, control)
         if self._run.steps_completed not in (0, state.global_step):  # else its data are in place
             _shuffle_anew(train_dataloader, self._run.steps_completed)
-        self._losses.listen(model, _factor(args))
+        self._losses.listen(model, _factor(args, self._run._own.ranks_per_batch))
         if args.eval_on_start:
             self._announce("evaluation")
 
@@ -149,8 +162,12 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if self._run.step(self._losses.take(), num_samples=num_samples):
             self._follow_run(state, control)
             self._pause_for(control)
-        else:
-            control.should_training_stop = True
+            return
+        if self._lasts_as_the_run and state.global_step < state.max_steps:
+            state.max_steps = state.global_step  # for its last evaluation and checkpoint
+            flow = import_module("transformers.trainer_callback").DefaultFlowCallback()
+            flow.on_step_end(args, state, control)
+        control.should_training_stop = True
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Announce an evaluation or checkpoint between epochs, so that the others wait."""
@@ -170,7 +187,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             return
         ended = (
             f"the Trainer has ended after {state.global_step} steps, when this worker had done "
-            f"{run.steps_completed} of the run's {run.num_steps}"
+            f"{run.steps_completed} of the run's {run.num_steps}{_of_tokens(run)}"
         )
         if not self._lasts_as_the_run:
             ended += "; leave out `max_steps`, or pass `max_steps=run.num_steps`"
@@ -187,7 +204,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
         The Trainer can do more steps than it had planned until its last planned epoch ends.
         """
-        last = state.global_step + self._run.num_steps - self._run.steps_completed
+        left = self._run.num_steps - self._run.steps_completed
+        if self._has_open_end:  # the Trainer would evaluate and save after a step that seems last
+            left = max(2, left)
+        last = state.global_step + left
         if self._lasts_as_the_run and state.max_steps != last:
             state.max_steps = last
             control.should_training_stop = False
@@ -265,7 +285,7 @@ class LightningCallback:
         self._has_started = True
         if trainer.global_step and schedulers and trainer.max_steps > 0:
             _check_resumed(run, "ckpt_path", trainer.global_step, trainer.max_steps)
-        self._lasts_as_the_run = trainer.max_steps == run.num_steps
+        self._lasts_as_the_run = _lasts_as(run, trainer.max_steps)
         self._global_step = trainer.global_step
         if run.over:
             self._stop(trainer)
@@ -302,7 +322,7 @@ class LightningCallback:
         if not self._run.step(mean, num_samples=num_samples):
             self._stop(trainer)
         elif self._lasts_as_the_run and trainer.global_step >= trainer.max_steps:
-            # The run has gone back to a checkpoint, or the Trainer counts several optimizers.
+            # Tokens end the run, it has gone back, or the Trainer counts several optimizers.
             left = self._run.num_steps - self._run.steps_completed
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step + max(1, left)
 
@@ -324,8 +344,8 @@ class LightningCallback:
             advice = "; give it `max_steps=run.num_steps` and no `max_epochs`"
             warnings.warn(
                 f"the Trainer has ended when this worker had done {run.steps_completed} of the "
-                f"run's {run.num_steps} steps{'' if trainer.should_stop else advice}. The run "
-                f"continues without this worker",
+                f"run's {run.num_steps} steps{_of_tokens(run)}"
+                f"{'' if trainer.should_stop else advice}. The run continues without this worker",
                 stacklevel=2,
             )
 
@@ -365,6 +385,32 @@ def _calling_trainer() -> Any:
         if frame.f_code.co_name == "__init__" and isinstance(frame.f_locals.get("self"), kind):
             return frame.f_locals["self"]
     return None
+
+
+def _of_tokens(run: Run) -> str:
+    """Return what a message adds to a count of steps if tokens end the run."""
+    return "" if run.tokens is None else f", at {run._position()}"
+
+
+def _lasts_as(run: Run, max_steps: int) -> bool:
+    """Return whether a Trainer's `max_steps` stands for the whole run."""
+    return max_steps == run.num_steps or (run.tokens is not None and max_steps > run.num_steps)
+
+
+def _plan_open_end(trainer: Any, num_workers: int) -> None:
+    """Let a Hugging Face Trainer go on beyond `max_steps`, which stays its schedule's length."""
+    plan = trainer.set_initial_training_values
+
+    @wraps(plan)
+    def open_ended(args: Any, *given: Any, **named: Any) -> tuple[Any, ...]:
+        # A stream without a length begins again after `max_steps`, and would repeat its data.
+        longer = copy.copy(args)
+        longer.max_steps *= LENGTHS_APART * num_workers
+        _, steps_per_epoch, *_, batches_per_epoch, _ = plan(longer, *given, **named)
+        _, _, *totals, _, max_steps = plan(args, *given, **named)
+        return sys.maxsize, steps_per_epoch, *totals, batches_per_epoch, max_steps
+
+    trainer.set_initial_training_values = open_ended
 
 
 def _check_resumed(run: Run, option: str, step: int, max_steps: int) -> None:
@@ -422,13 +468,14 @@ def _shuffle_anew(loader: Any, steps_completed: int) -> None:
         )
 
 
-def _factor(args: Any) -> float:
+def _factor(args: Any, ranks_per_batch: int = 1) -> float:
     """Return by what to multiply a loss that the Trainer has divided by the items of a step.
 
     Processes count their items together by default. Several GPUs of one process otherwise get the
     items of one each, so that their losses would add up to a multiple.
     """
-    return float(args.world_size if args.average_tokens_across_devices else 1 / max(1, args.n_gpu))
+    num_batches = args.world_size // ranks_per_batch
+    return float(num_batches if args.average_tokens_across_devices else 1 / max(1, args.n_gpu))
 
 
 class _Losses:

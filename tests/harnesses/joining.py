@@ -31,10 +31,10 @@ PATIENCE_S = 240.0
 @contextmanager
 def coordinator(
     folder: Path, method: Method, *, workers: int, rounds: int, linger_s: float = 2.0,
-    credentials: Credentials | None = None, **more: Any,
+    credentials: Credentials | None = None, tokens: int | None = None, **more: Any,
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
-    training = Training(workers=workers, rounds=rounds)
+    training = Training(workers=workers, rounds=rounds, tokens=tokens)
     configuration = user_configuration(method, training, SharedSettings(deadline_s=20.0))
     settings = CoordinatorSettings(
         store=folder / "run.sqlite",
@@ -76,11 +76,19 @@ def coordinator_and_syncers(
 
 @contextmanager
 def with_syncers(
-    folder: Path, method: Method, workers: int, rounds: int, certificates: Path | None = None
+    folder: Path,
+    method: Method,
+    workers: int,
+    rounds: int,
+    certificates: Path | None = None,
+    *,
+    tokens: int | None = None,
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
-        method, Training(workers=workers, rounds=rounds), SharedSettings(deadline_s=20.0)
+        method,
+        Training(workers=workers, rounds=rounds, tokens=tokens),
+        SharedSettings(deadline_s=20.0),
     )
     count = method.num_syncers
 
@@ -89,6 +97,7 @@ def with_syncers(
 
     more: dict[str, Any] = {
         "syncers": count,
+        "tokens": tokens,
         "newcomers": method.takes_newcomers,
         "linger_s": 0.5 if count else 0.1,
         "credentials": credentials("coordinator"),

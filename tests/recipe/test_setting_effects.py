@@ -179,9 +179,11 @@ def test_a_key_without_the_one_that_it_needs_is_named(key: str) -> None:
 def test_without_a_recipe_the_coordinator_uses_each_key_that_it_accepts(tmp_path: Path) -> None:
     def started(*keys: str) -> object:
         values = {key: value for key, (value, _) in KEYS.items()}
-        values |= {"seed": 1, "train.batch_sizes": [2, 1, 1]}
+        values |= {"seed": 1, "train.batch_sizes": [2, 1, 1], "train.tokens": 99}
         changes = [f"{key}={values[key]}" for key in keys]
-        recipe, shared = of_user_loops("diloco", 3, 2, changes, allowed=SETTINGS, base=tmp_path)
+        recipe, shared = of_user_loops(
+            "decoupled_diloco", 3, 2, changes, allowed=SETTINGS, base=tmp_path
+        )
         return coordinator_of(recipe, shared, store=tmp_path), recipe.cluster.certificates
 
     for key in SETTINGS:

@@ -275,8 +275,8 @@ def user_configuration(
     method: Method, training: Training, settings: SharedSettings
 ) -> dict[str, Any]:
     """Return, as JSON, what the workers of a run with `gossamer.join` must have in common."""
-    known = {"workers", "rounds"} | ({"batch_sizes"} if training.batch_sizes is not None else set())
-    train = training.model_dump(mode="json", include=known)
+    known = {"workers", "rounds", "batch_sizes", "tokens"}
+    train = training.model_dump(mode="json", include=known, exclude_none=True)
     return _configuration(method, train, {"name": "own"}, settings)
 
 

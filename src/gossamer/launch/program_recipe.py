@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 SETTINGS = (
     "seed",
     "train.batch_sizes",
+    "train.tokens",
     "network.deadline",
     "network.keepalive",
     "cluster.coordinator",
@@ -48,6 +49,7 @@ def of_user_loops(
     """
     from gossamer.cluster.job import user_configuration
     from gossamer.deployment import settings_of
+    from gossamer.methods.base import training_of
     from gossamer.recipe.loading import build_recipe, variant
     from gossamer.recipe.overrides import apply_overrides
 
@@ -65,4 +67,6 @@ def of_user_loops(
     }
     common = build_recipe(apply_overrides(tables, list(changes)), base=base)
     recipe = variant(common, method, base=base)
+    if recipe.train.tokens is not None:
+        training_of(recipe.method, recipe.train)  # refuses a method that tokens cannot end
     return recipe, user_configuration(recipe.method, recipe.train, settings_of(recipe))

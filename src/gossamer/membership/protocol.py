@@ -88,6 +88,7 @@ class Reserved(Message):
     worker: Index
     num_workers: Counter
     num_rounds: Counter
+    tokens: Annotated[float, Field(ge=1)] | None = None  # `train.tokens`
 
 
 class Busy(Message):

@@ -450,7 +450,8 @@ class Coordinator:
         reserved = await self._reservations.reserve(request.model_copy(update={"worker": worker}))
         if not can_be_dialled:  # its end would not be seen; its certificate gives it the index
             self._reservations.end(reserved.worker)
-        return reserved
+        tokens = self.settings.configuration.get("train", {}).get("tokens")
+        return reserved.model_copy(update={"tokens": tokens})
 
     async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
         worker = self._certified(context, request.worker)

@@ -3,8 +3,9 @@
 `run` has `join` and `Run`, and `job` describes the run to the worker process. `engine` presents the
 user's model as a replica, with `parameters`, `master_weights` and `optimizer`. Only the user's
 thread touches the model: the network thread asks it for steps, moments or the state (`handoff`).
-`site` and `process_group` let several processes be one worker. `events` calls the user's listener,
-and `signals` saves the run on SIGTERM and SIGHUP.
+`site` and `process_group` let several processes be one worker, by rank 0's `commands`.
+`schedule_pacing` keeps the user's schedulers at the run's position. `events` calls the user's
+listener, and `signals` saves the run on SIGTERM and SIGHUP.
 
 This is the top layer of `cluster`: it may import the rest of `cluster` and the layers below that.
 """

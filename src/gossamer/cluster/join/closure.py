@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
+from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.parameters import MasterWeights, Slots, UserParameters
+from gossamer.cluster.join.schedule_pacing import count_of, schedulers_in
 from gossamer.cluster.join.site import Site, is_same_memory, named_parameters
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
@@ -126,18 +127,10 @@ def _loss_of(returned: object) -> float:
 
 def _catch_up(given: object, steps_completed: int) -> None:
     """Step each scheduler that counts steps, if it is one behind `steps_completed`."""
-    if isinstance(given, Iterable):  # a list, or torchtitan's container
-        for each in given:
-            _catch_up(each, steps_completed)
-        return
-    scheduler = getattr(given, "scheduler", given)  # of Accelerate's wrapper
-    if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
-        return
-    state = scheduler.state_dict()
-    while "last_epoch" not in state and state.get("_schedulers"):  # `ChainedScheduler`
-        state = state["_schedulers"][0]
-    if state.get("last_epoch") == steps_completed - 1:
-        scheduler.step()
+    for scheduler in schedulers_in(given):
+        is_behind = count_of(scheduler) == steps_completed - 1
+        if is_behind and not isinstance(scheduler, ReduceLROnPlateau):
+            scheduler.step()
 
 
 class ClosureEngine(UserEngine):
@@ -241,7 +234,7 @@ class ClosureEngine(UserEngine):
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
             return self.step(math.nan, num_samples)
         if self._begins_again and self._schedule is not None:
-            self._schedule.load(self._first_schedule)  # the loop has stepped it since
+            self._schedule.load(self._first_schedule, 0)  # the loop has stepped it since
         self._begins_again = False
         rate = self._rate()
         if self._announced_rate not in (None, rate):
@@ -260,7 +253,7 @@ class ClosureEngine(UserEngine):
         del points, gradients  # `step` may wait for a whole exchange
         return self.step(loss, num_samples)
 
-    def _begin_turn(self, command: dict[str, Any]) -> None:
+    def _begin_turn(self, command: SiteCommand) -> None:
         super()._begin_turn(command)
         self._own_points = self.site.divide([(p, self.values.shapes) for p in self._points])
 
@@ -271,14 +264,14 @@ class ClosureEngine(UserEngine):
         del sums
         super()._end_turn()
 
-    def _load_state(self, command: dict[str, Any]) -> None:
+    def _load_state(self, command: SiteCommand) -> None:
         super()._load_state(command)
-        if self._schedule is None or command["schedule"] is None:
+        if self._schedule is None or command.schedule is None:
             return
-        if self._has_stepped:
-            self._begins_again = command["steps_completed"] == 0
+        if self.steps_here:
+            self._begins_again = command.steps_completed == 0
         else:  # the state is from within `run.step`, and this loop begins before that call
-            _catch_up(self._schedulers, command["steps_completed"])
+            _catch_up(self._schedulers, command.steps_completed)
 
     def _optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the user's optimizers, without the wrapper of Accelerate."""

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.master_weights import OverwriteCheck
@@ -22,8 +25,11 @@ from gossamer.cluster.join.optimizer import (
     check_not_deepspeed,
 )
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
+from gossamer.cluster.join.run_length import RunLength, TokenCheck
+from gossamer.cluster.join.schedule_pacing import DriftCheck, PacedSchedule
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
 from gossamer.cluster.join.state_device import StateOn
+from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import finish_all, finish_queued, to_device, to_host
@@ -64,6 +70,12 @@ class UserEngine:
     """
 
     _values_type = UserParameters
+    length: RunLength | None = None
+    """Set before the first step, on all processes of a site."""
+    share_of_run: float | None = None
+    """Of the tokens that end the run, as of this turn; None if rounds end it."""
+    ranks_per_batch = 1
+    """Processes of the site that train on the same batch; known from `begin` on."""
 
     def __init__(
         self,
@@ -79,7 +91,9 @@ class UserEngine:
         self.site = site
         self._predict = predict
         self.optimizer = optimizer
-        self._schedule = schedule
+        self._schedule = None if schedule is None else PacedSchedule(schedule)
+        self.drift = DriftCheck(optimizer, self._schedule)
+        self._tokens = TokenCheck()
         self.values = self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
@@ -101,7 +115,7 @@ class UserEngine:
         self._kept: KeptState | None = None  # from `begin` on
         self._frozen = FrozenCheck()
         self._warnings: list[str] = []  # that the user has not been told yet
-        self._first_schedule = {} if schedule is None else schedule.state()
+        self._first_schedule = {} if self._schedule is None else self._schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
         self._watched: set[int] | None = None  # slots that the check samples; None: all
@@ -121,7 +135,7 @@ class UserEngine:
         self._on_step: Callable[[], None] = lambda: None
         self._left = 0  # steps that the user has yet to do in this turn
         self._is_stopped = False  # no more steps are wanted in this turn
-        self._has_stepped = False
+        self.steps_here = 0  # that this process has done
         self._loss_sum: Tensor | float = 0.0
         self._num_steps = self._num_samples = 0
         self._is_overwritten = False
@@ -266,6 +280,7 @@ class UserEngine:
         """Read the model again: the user may have loaded weights since `gm.join`."""
         self.values.read()
         self.copies_parameters = not self.values.is_shared()
+        self.ranks_per_batch = ranks_per_batch(self.values.model, self.site.size)
         self.replica.model = self.values.about()
         self._kept = KeptState(self.values.model, self.site, self.values.names, self._warnings)
         self.replica.kept_numel_max = self._kept.numel_max
@@ -304,7 +319,7 @@ class UserEngine:
                 "are shorter than planned: with gradient accumulation, call it after "
                 "`optimizer.step()` only"
             )
-        if self._has_stepped or self.optimizer is None or self._has_copies:
+        if self.steps_here or self.optimizer is None or self._has_copies:
             return
         if unknown := self.optimizer.unknown():
             yield (
@@ -344,7 +359,7 @@ class UserEngine:
         if self._num_steps == 0:
             raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
         replica = self.replica
-        self._has_stepped = True
+        self.steps_here += 1
         replica.steps_completed += 1
         self._own_steps = replica.steps_completed
         num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
@@ -375,45 +390,45 @@ class UserEngine:
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
-            command = self.site.broadcast(self._next_command)
+            command = SiteCommand(**self.site.broadcast(lambda: vars(self._next_command())))
             if self.site.size > 1:  # the threads that compute on shares may use another stream
                 finish_all(self.values.device)
-            if command.get("method_is_new"):
+            if command.method_is_new:
                 self._behind = set()
                 self._written = set(self._all_slots)
-            if self._kept is not None and command.get("kept"):
+            if self._kept is not None and command.kept:
                 with self.copying():
-                    self._kept.give(command["kept"], self.replica.kept)
-            if command["what"] == "over":
-                self.outcome = EndOfPart(command["summary"], raisable(command["error"]))
+                    self._kept.give(command.kept, self.replica.kept)
+            if command.what == "over":
+                self.outcome = EndOfPart(command.summary, raisable(command.error))
                 if self.site.is_leader:
                     self.outcome = self._turns.outcome
-                self.rounds_completed = command["rounds_completed"]
+                self.rounds_completed = command.rounds_completed
                 self.values.take_parameters(self._behind)  # if an error has ended a round
                 self._behind = set()
                 self._written = set(self._all_slots)
                 self._load_state(command)
                 self.values.part_from_model()
                 return False
-            if command["what"] == "train":
-                self.rounds_completed = command["rounds_completed"]
+            if command.what == "train":
+                self.rounds_completed = command.rounds_completed
                 with self.copying():
                     self._begin_turn(command)
                 return True
-            if command["what"] == "refresh":
+            if command.what == "refresh":
                 with self.copying():
-                    self._refresh(command["slots"], to_write=command["to_write"])
-                if command["slots"] is None and self.optimizer is not None:
+                    self._refresh(command.slots, to_write=command.to_write)
+                if command.slots is None and self.optimizer is not None:
                     self.optimizer.check()
                 self._answer(None)
-            if command["what"] == "moments":
+            if command.what == "moments":
                 assert self.optimizer is not None
                 with self.copying():
                     moments = self.optimizer.state_tensors()
                 self._answer(moments)
-            if command["what"] == "predict":
+            if command.what == "predict":
                 self._answer(self._predictions())
-            if command["what"] == "state":
+            if command.what == "state":
                 with self.copying():
                     self.values.give(self._all_slots - self._behind)
                     state = self.values.state_dict()
@@ -425,57 +440,74 @@ class UserEngine:
         self.site.barrier()  # it is about to use the shares of all processes
         self._turns.answer(value)
 
-    def _next_command(self) -> dict[str, Any]:
-        """Return the next command for the site's processes; called on the first one only."""
+    def _next_command(self) -> SiteCommand:
+        """Return the next command for the site's processes; called on rank 0 only."""
         asked = self._turns.next(self.site.sign_every_s)
         if asked is None:
-            return {"what": "wait"}
-        command: dict[str, Any] = {"method_is_new": self._method_is_new}
-        self._method_is_new = False
-        if self.replica.kept is not self._own_kept:
-            self._own_kept = self.replica.kept
-            command["kept"] = {name: list(own.shape) for name, own in self._own_kept.items()}
-        if isinstance(asked, Asked) and asked.what != "train":
-            return {**command, "what": asked.what, "slots": asked.slots, "to_write": asked.to_write}
+            return SiteCommand("wait")
         replica = self.replica
+        kept = None
+        if replica.kept is not self._own_kept:
+            self._own_kept = replica.kept
+            kept = {name: list(own.shape) for name, own in replica.kept.items()}
+        command = SiteCommand(
+            asked.what if isinstance(asked, Asked) else "over", self._method_is_new, kept
+        )
+        self._method_is_new = False
+        if isinstance(asked, Asked) and asked.what != "train":
+            return replace(command, slots=asked.slots, to_write=asked.to_write)
         is_new = self._schedule is not None and replica.schedule is not self._own_schedule
-        command |= {
-            "rounds_completed": self.count_rounds(),
-            "steps_completed": replica.steps_completed,
-            "schedule": replica.schedule if is_new else None,
-            "moments": None if self._moments is None else self._moments.forms(),
-        }
+        command = replace(
+            command,
+            rounds_completed=self.count_rounds(),
+            steps_completed=replica.steps_completed,
+            share_of_run=replica.share_of_run,
+            schedule=replica.schedule if is_new else None,
+            moments=None if self._moments is None else self._moments.forms(),
+        )
         if isinstance(asked, EndOfPart):
             error = None if asked.error is None else described(asked.error)
-            return {**command, "what": "over", "summary": asked.summary, "error": error}
+            return replace(command, summary=asked.summary, error=error)
         self._on_step = asked.on_step
-        return {
-            **command,
-            "what": "train",
-            "num_steps": asked.num_steps,
-            "in_parts": asked.in_parts,
-        }
+        return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
 
-    def _load_state(self, command: dict[str, Any]) -> None:
+    def _load_state(self, command: SiteCommand) -> None:
         """Copy the state that the network thread has left to model, optimizer and schedule."""
         self.values.give(self._written)
         self._written = set()
-        self.replica.steps_completed = command["steps_completed"]
+        self.replica.steps_completed = command.steps_completed
         if self.optimizer is not None:
             self.optimizer.move_points()
-        if self._moments is not None and command["moments"] is not None:
+        if self._moments is not None and command.moments is not None:
             assert self.optimizer is not None
             # The optimizer moves moments to their parameters' device; step counts stay on the host.
             given = {name: to_host(value) for name, value in self._moments.taken().items()}
-            self.optimizer.load_state_tensors(given, copy=False, forms=command["moments"])
+            self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
             self.optimizer.move_points()  # from the weights that they were saved with
-        if self._schedule is not None and command["schedule"] is not None:
-            self._schedule.load(command["schedule"])
+        if self._schedule is not None and command.schedule is not None:
+            self._schedule.load(command.schedule, command.steps_completed)
             self._own_schedule = self.replica.schedule
+        self._follow_run(command)
 
-    def _begin_turn(self, command: dict[str, Any]) -> None:
+    def _follow_run(self, command: SiteCommand) -> None:
+        """Bring the schedule to the run's position, which is not always the loop's own count."""
+        if self.length is None:
+            return
+        share = self.share_of_run = command.share_of_run
+        position = command.steps_completed if share is None else int(share * self.length.num_steps)
+        if self._schedule is not None and self._schedule.move_to(position):
+            self._own_steps = command.steps_completed  # the rate may jump: no `rate_warning`
+        if command.schedule is not None:
+            self.drift.begin_again()
+        if warning := self.drift.warning(self.length, position, self.steps_here):
+            self._warnings.append(warning)
+
+    def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
-        self._in_parts = command["in_parts"]
+        if self._schedule is not None:
+            is_by_tokens = command.share_of_run is not None
+            self._schedule.begin_turn(may_undo=is_by_tokens and command.num_steps == 1)
+        self._in_parts = command.in_parts
         if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
             self._warnings.append(
                 f"parameter {self.layout.names[frozen[0]]!r} is frozen, and the method still moves "
@@ -485,9 +517,9 @@ class UserEngine:
             )
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
-        if not self._has_stepped and self.site.size > 1:
+        if not self.steps_here and self.site.size > 1:
             self._first = self.values.sample_of_copies()
-        self._left = self._num_steps = command["num_steps"]
+        self._left = self._num_steps = command.num_steps
         self._is_stopped = self._is_overwritten = False
         self._loss_sum = 0.0
         self._num_samples = 0
@@ -496,6 +528,8 @@ class UserEngine:
         """Return the changed state and the losses of the steps to the network thread."""
         if self.optimizer is not None:
             self.optimizer.mark_points()
+        if self._schedule is not None:
+            self._schedule.end_turn(self._num_steps - self._left)
         if self._left > 0 and not self._is_overwritten:
             self._turns.answer(Stopped())
             return
@@ -503,6 +537,9 @@ class UserEngine:
         loss, num_samples, num_overwritten = self.site.sum(
             [float(self._loss_sum), self._num_samples, self._is_overwritten]
         )
+        num_samples = math.ceil(num_samples / self.ranks_per_batch)
+        if self.length and (warning := self._tokens.add(self.length, self._num_steps, num_samples)):
+            self._warnings.append(warning)
         if self._first is not None:
             self._check_together(self._first)
             self._first = None
@@ -517,7 +554,7 @@ class UserEngine:
         if not self._in_parts and self.optimizer is not None:
             self.optimizer.check()
         mean = loss / self._num_steps / self.site.size
-        report = (mean, int(num_samples), num_overwritten > 0)
+        report = (mean, num_samples, num_overwritten > 0)
         self._answer(Stopped() if self._is_stopped else report)
 
     def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:

@@ -194,7 +194,9 @@ class UserOptimizer:
         named: dict[str, Any] = {}
         trained = self._trained()
         forms = forms_of(tensors) if forms is None else forms
-        wholes = [(tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader]
+        wholes = [
+            (tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader
+        ]
         for (name, shape, _), share in zip(forms, self._site.divide(wholes), strict=True):
             value = share.clone() if copy else share
             number, of, _ = _parts(name)
@@ -385,7 +387,7 @@ class UserSchedule:
     """Reads and loads the state of a user's learning-rate schedulers, and the values they set."""
 
     def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
-        self._schedulers = schedulers
+        self.schedulers = schedulers
         self._optimizer = optimizer
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -394,7 +396,7 @@ class UserSchedule:
     def state(self) -> dict[str, Any]:
         """Return the plain values as JSON; functions and the like are not sent."""
         groups = [{name: g[name] for name in SCHEDULED if name in g} for g in self._groups()]
-        states = [_plain_part(scheduler.state_dict()) for scheduler in self._schedulers]
+        states = [_plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
         return {"schedulers": states, "groups": _plain_part(groups)}
 
     def load(self, given: Mapping[str, Any]) -> None:
@@ -404,13 +406,13 @@ class UserSchedule:
         """
         groups = self._groups()
         states = given["schedulers"]
-        if len(states) != len(self._schedulers) or len(given["groups"]) != len(groups):
+        if len(states) != len(self.schedulers) or len(given["groups"]) != len(groups):
             raise ConfigError(
                 f"the schedule that this worker copies is of {len(states)} schedulers and "
-                f"{len(given['groups'])} groups of parameters, and it has {len(self._schedulers)} "
+                f"{len(given['groups'])} groups of parameters, and it has {len(self.schedulers)} "
                 f"and {len(groups)}; pass the same `scheduler=` and `optimizer=` on all workers"
             )
-        for scheduler, state in zip(self._schedulers, states, strict=True):
+        for scheduler, state in zip(self.schedulers, states, strict=True):
             scheduler.load_state_dict(_merged(scheduler.state_dict(), state))
         for group, values in zip(groups, given["groups"], strict=True):
             for name, value in values.items():

@@ -44,7 +44,8 @@ from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
-from gossamer.cluster.join.schedules import check_pace
+from gossamer.cluster.join.run_length import RunLength
+from gossamer.cluster.join.schedules import check_pace, length_warning, steps_left_in
 from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
@@ -149,7 +150,8 @@ def join(
             may be moved or cast later, but names and shapes of its parameters must not change.
         optimizer: one or several; a worker that joins later copies their state. It gets a warning
             if its learning rate and its donor's differ by more than a factor of 2.
-        scheduler: one or several learning-rate schedulers, whose state is copied too.
+        scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
+            `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
@@ -361,6 +363,7 @@ class Run:
         """
         self._check_new()
         check_pace(scheduler, self._site.size, lambda: self.num_steps)
+        self._schedule_steps = steps_left_in(scheduler)
         self._own = self._make_engine(model, optimizer, scheduler)
 
     def _check_new(self) -> None:
@@ -389,6 +392,8 @@ class Run:
                     self._options.events.pass_warnings_on()  # before the wait for the others
                 self._result = self._thread.submit(self._run_network_thread)
                 self._result.add_done_callback(lambda done: self._own.end(EndOfPart.of(done)))
+            else:
+                self._own.length = self._length()
             if not self._own.wait():
                 self._raise_failure()
                 if self._site.is_leader:
@@ -455,16 +460,30 @@ class Run:
             self._reserved = self._holder = None
 
     def _finish(self, error: BaseException | None) -> None:
-        is_early = error is None and self._site.is_leader and not self.over
+        is_early = error is None and not self.over
+        counts = (self.steps_completed, self._own.steps_here)
+        has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
         if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
             error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
         self._leave(error)
-        if is_early:
+        if has_counted_steps:  # all workers would leave so, and none would have the run's model
+            raise ConfigError(
+                f"this loop has ended after `run.num_steps` = {self.num_steps} steps, at "
+                f"{self._position()}: with train.tokens a worker's steps are not known in advance; "
+                f"train `while not run.over`, or until `run.step` returns False"
+            )
+        if is_early and self._site.is_leader:
             warnings.warn(
-                f"this worker has left the run after {self.steps_completed} of {self.num_steps} "
-                f"steps, and the run continues without it; train until `run.step` returns False",
+                f"this worker has left the run after {self._position()}, and the run continues "
+                f"without it; train until `run.step` returns False",
                 stacklevel=3,
             )
+
+    def _position(self) -> str:
+        """Return how far the run is, for messages."""
+        if self.tokens is None:
+            return f"{self.steps_completed} of {self.num_steps} steps"
+        return f"{int(100 * self.progress)}% of the run's {self.tokens:g} tokens"
 
     def step(
         self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None
@@ -480,6 +499,7 @@ class Run:
                 `decoupled_diloco` weighs its merges by them, and raises `ConfigError` without.
 
         The processes of a site each pass their own: the mean loss and the sum of the samples count.
+        Tensor-parallel ranks each pass their common batch, which counts once.
 
         Returns whether the run continues. Raises the error that ended this worker's part. After a
         stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
@@ -552,8 +572,23 @@ class Run:
 
     @property
     def num_steps(self) -> int:
-        """Inner steps of the whole run, for learning-rate schedules; known before `with`."""
+        """Rounds times inner steps, the length for learning-rate schedules; known before `with`.
+
+        A worker does fewer if its method skips steps, and any number if `tokens` end the run.
+        """
         return self.num_rounds * self._options.method.inner_steps
+
+    @property
+    def tokens(self) -> float | None:
+        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
+        return self._reservation().tokens
+
+    @property
+    def progress(self) -> float:
+        """The share of the run that is done, 0 to 1: of its `tokens`, or else of `num_steps`."""
+        self._own.drift.is_over = True
+        share = self._own.share_of_run
+        return self.steps_completed / self.num_steps if share is None else share
 
     @property
     def rounds_completed(self) -> int:
@@ -587,6 +622,9 @@ class Run:
             )
             self._reserved = Reserved(**fields)
         return self._reserved
+
+    def _length(self) -> RunLength:
+        return RunLength(self.num_steps, self.num_workers, self.tokens)
 
     async def _reserve(self) -> Reserved:
         """Fetch the run's status, and reserve a worker index until `_holder` is closed."""
@@ -648,6 +686,9 @@ class Run:
         self._begun.set()
         options = self._options
         reserved = self._reserved = self._reserved or await self._reserve()
+        self._own.length = self._length()
+        if warning := length_warning(self._schedule_steps, self._own.length):
+            options.events("warning", {"message": warning})
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
@@ -656,6 +697,7 @@ class Run:
                 training=Training(
                     workers=reserved.num_workers,
                     rounds=reserved.num_rounds,
+                    tokens=reserved.tokens,
                     batch_sizes=options.batch_sizes,
                 ),
                 settings=SharedSettings(

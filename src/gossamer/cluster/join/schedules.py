@@ -1,4 +1,4 @@
-"""Finds learning-rate schedules that Accelerate would run too fast in a site."""
+"""Finds learning-rate schedules whose length does not fit the run."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from gossamer.cluster.join.run_length import RunLength
+from gossamer.cluster.join.schedule_pacing import DRIFT_SHARE, count_of
 from gossamer.errors import ConfigError
 
 _LENGTHS = ("T_max", "total_steps", "num_training_steps")  # in PyTorch's and in Transformers'
@@ -41,6 +43,23 @@ def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) 
                 f"scheduler: {how}, so this schedule of {length} steps would end after "
                 f"{-(-length // num_processes)} of the run's {num_steps()}. {advice}"
             )
+
+
+def steps_left_in(given: object) -> list[int]:
+    """Return the steps up to the end of each of these schedulers that shows its length."""
+    each = given if isinstance(given, Sequence) else (given,)
+    return [length - (count_of(own) or 0) for own in each if (length := _length(own)) is not None]
+
+
+def length_warning(steps_left: Sequence[int], run: RunLength) -> str | None:
+    """Return a warning if tokens end the run, and a schedule was made for many more steps."""
+    longest = max(steps_left, default=0)
+    if run.tokens is None or longest <= (1 + DRIFT_SHARE) * run.num_steps:
+        return None
+    return (
+        f"the learning-rate schedule has {longest} steps, and train.tokens ends this run at its "
+        f"step {run.num_steps}, however many steps the worker does; make it for `run.num_steps`"
+    )
 
 
 def _length(scheduler: Any) -> int | None:

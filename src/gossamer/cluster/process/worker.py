@@ -26,6 +26,7 @@ from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import Job, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
@@ -299,11 +300,15 @@ class WorkerProcess(Process, Worker):
                 self._transport, self._method, self._ctx.syncers, self._replica.layout, first_values
             )
         )
+        tasks = [answering]
+        if self._method.takes_newcomers and self.job.training.tokens is None:
+            watch = warn_of_idling(self._client, self.progress, state.rounds_completed, self._warn)
+            tasks.append(asyncio.create_task(watch))
         try:
             await self._train_and_average(state)
         finally:
-            if not answering.cancel():
-                answering.result()
+            for ended in [task for task in tasks if not task.cancel()]:
+                ended.result()
 
     async def _train_and_average(self, state: MethodState) -> None:
         self.progress.start_clock()

@@ -1,0 +1,42 @@
+"""The commands that a site's rank 0 broadcasts to the training loops of all its ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from gossamer.cluster.join.optimizer import Form
+
+
+@dataclass(frozen=True)
+class SiteCommand:
+    """A request of the network thread, with what the ranks need to answer it, in JSON's types.
+
+    Args:
+        what: a request (see `Asked`), the run's end, or "wait" as a keepalive.
+        method_is_new: the flat vector has the values to continue with, whatever the model has.
+        kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
+        share_of_run: see `Replica`.
+        schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
+        summary, error: see `EndOfPart`.
+    """
+
+    what: Literal["wait", "train", "refresh", "moments", "predict", "state", "over"]
+    method_is_new: bool = False
+    kept: dict[str, list[int]] | None = None
+    # "refresh"
+    slots: Sequence[int] | None = None
+    to_write: bool = False
+    # "train" and "over"
+    rounds_completed: int = 0
+    steps_completed: int = 0
+    share_of_run: float | None = None
+    schedule: dict[str, Any] | None = None
+    moments: Sequence[Form] | None = None
+    # "train"
+    num_steps: int = 0
+    in_parts: bool = False
+    # "over"
+    summary: dict[str, Any] | None = None
+    error: dict[str, Any] | None = None

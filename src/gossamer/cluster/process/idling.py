@@ -1,0 +1,64 @@
+"""Warns a fast learner that it is going to wait long for a straggler at the end of the run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.errors import GossamerError
+from gossamer.runtime.progress import Progress
+
+LOOK_EVERY_S = 5.0
+IDLE_SHARE = 0.2  # of the run's time
+IDLE_S = 10.0
+
+
+def idle_warning(
+    own: int, others: Mapping[int, int], num_rounds: int, round_s: float
+) -> str | None:
+    """Return a warning if a learner would idle for long, at the speeds so far.
+
+    Args:
+        own, others: completed rounds of this learner, and of the running ones by index.
+        round_s: the time of one of its own rounds.
+    """
+    if not others:
+        return None
+    slowest = min(others, key=others.__getitem__)
+    speed = (others[slowest] + 1) / own  # at most: it may be about to end a round
+    if speed > 1 - IDLE_SHARE or num_rounds * round_s * (1 / speed - 1) < IDLE_S:
+        return None
+    return (
+        f"this worker has done {own} of {num_rounds} rounds and worker {slowest} has done "
+        f"{others[slowest]}, so it would idle for {1 - speed:.0%} of the run or more. Start runs "
+        f"of unequal sites with `--set train.tokens=N`, the sum of `num_samples` over all workers: "
+        f"all then train until the end"
+    )
+
+
+async def warn_of_idling(
+    client: Client, progress: Progress, first_round: int, warn: Callable[[str], None]
+) -> None:
+    """Compare this learner's rounds with the others' as it goes on, until it has warned once."""
+    began_s = time.monotonic()
+    compared = first_round
+    while True:
+        await asyncio.sleep(LOOK_EVERY_S)
+        if progress.rounds_completed <= compared:
+            continue
+        compared = progress.rounds_completed
+        round_s = (time.monotonic() - began_s) / (compared - first_round)
+        try:
+            status = await client.status()
+        except GossamerError:  # the worker's reports meet the same error, and act on it
+            continue
+        others = {
+            row.worker: row.rounds_completed
+            for row in status.workers
+            if row.role == "worker" and row.phase == "running" and row.alive
+        }
+        if warning := idle_warning(compared, others, status.num_rounds, round_s):
+            warn(warning)
+            return

@@ -1,0 +1,135 @@
+"""A user's schedule follows the run, compared with the same schedule stepped by itself."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler as schedulers
+
+import gossamer as gm
+from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from harnesses.joining import coordinator
+
+STEPS = 20
+KINDS: dict[str, Callable[[Any], Any]] = {
+    "cosine": lambda own: schedulers.CosineAnnealingLR(own, STEPS),
+    "lambda": lambda own: schedulers.LambdaLR(own, lambda step: 1 - step / STEPS),
+    "one_cycle": lambda own: schedulers.OneCycleLR(own, 1.0, STEPS),
+    "milestones": lambda own: schedulers.MultiStepLR(own, [2, 5, 9]),
+    "restarts": lambda own: schedulers.CosineAnnealingWarmRestarts(own, 5),
+    "sequence": lambda own: schedulers.SequentialLR(
+        own, [schedulers.LinearLR(own), schedulers.ExponentialLR(own, 0.9)], [5]
+    ),
+    "chain": lambda own: schedulers.ChainedScheduler(
+        [schedulers.LinearLR(own), schedulers.ExponentialLR(own, 0.9)]
+    ),
+}
+
+
+class Loop:
+    """A model with an optimizer and a scheduler."""
+
+    def __init__(self, kind: str) -> None:
+        self.model = nn.Linear(1, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
+        self.scheduler = KINDS[kind](self.optimizer)
+        self.paced = PacedSchedule(UserSchedule([self.scheduler], UserOptimizer(self.optimizer)))
+
+    def step(self) -> float:
+        rate = self.optimizer.param_groups[0]["lr"]
+        self.optimizer.step()
+        self.scheduler.step()
+        return rate
+
+
+def rates_at(kind: str, positions: list[int]) -> Any:
+    alone = Loop(kind)
+    rates = [alone.step() for _ in range(STEPS)]
+    return pytest.approx([rates[position] for position in positions])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_schedule_waits_and_skips(kind: str, is_replaced: bool) -> None:
+    positions = [0, 0, 0, 1, 1, 4, 4, 4, 5, 5, 12, 13, 19, 19, 19]
+    loop, rates = Loop(kind), []
+    for step, position in enumerate(positions):
+        if is_replaced and position in (12, 13):  # by a joiner, or after a kill
+            state = json.loads(json.dumps(loop.paced.state()))
+            loop = Loop(kind)
+            loop.paced.load(state, step)
+        loop.paced.move_to(position)
+        loop.paced.begin_turn(may_undo=True)
+        rates.append(loop.step())
+        loop.paced.end_turn(1)
+    assert rates == rates_at(kind, positions)
+
+
+def test_a_schedule_that_was_saved_without_a_position_goes_on_from_its_step() -> None:
+    old, loop = Loop("cosine"), Loop("cosine")
+    for _ in range(3):
+        old.step()
+    loop.paced.load(UserSchedule([old.scheduler], UserOptimizer(old.optimizer)).state(), 3)
+    rates = []
+    for position in (3, 8):
+        loop.paced.move_to(position)
+        loop.paced.begin_turn(may_undo=False)
+        rates.append(loop.step())
+        loop.paced.end_turn(1)
+    assert rates == rates_at("cosine", [3, 8])
+
+
+class Skipping(gm.Method):
+    """Does two steps of each round, as a straggler does."""
+
+    name: ClassVar[str] = "skipping"
+
+    def init(self, replica: Any) -> gm.MethodState:
+        return gm.MethodState()
+
+    async def run(self, ctx: Any, state: Any) -> None:
+        async for _ in ctx.rounds(state):
+            await ctx.train(2)
+            ctx.replica.steps_completed += self.inner_steps - 2
+
+
+def skip(folder: Path, loop: Loop, step: Callable[[], Any], rounds: int, **given: Any) -> list[Any]:
+    method, rates = Skipping(inner_steps=5), []
+    given |= {"model": loop.model, "optimizer": loop.optimizer, "folder": folder / "run"}
+    with (
+        coordinator(folder, method, workers=1, rounds=rounds, linger_s=0.0) as address,
+        gm.join(address, method=method, **given) as run,
+    ):
+        while not run.over:
+            rates.append(step())
+            run.step(0.0)
+    return rates
+
+
+@pytest.mark.filterwarnings("ignore:resuming run")
+def test_a_scheduler_follows_skipped_steps_also_after_a_resume(tmp_path: Path) -> None:
+    rates = []
+    for rounds in (2, 4):
+        loop = Loop("cosine")
+        rates += skip(tmp_path, loop, loop.step, rounds, scheduler=loop.scheduler)
+    assert rates == rates_at("cosine", [0, 1, 5, 6, 10, 11, 15, 16])
+
+
+def test_a_scheduler_that_was_not_passed_is_named(tmp_path: Path) -> None:
+    loop = Loop("lambda")
+    with pytest.warns(UserWarning, match="scheduler=.*run.progress"):
+        skip(tmp_path, loop, loop.step, 4)
+
+
+def test_a_scheduler_of_epochs_is_left_alone_and_named(tmp_path: Path) -> None:
+    loop = Loop("milestones")
+    with pytest.warns(UserWarning, match="MultiStepLR.*run.progress"):
+        skip(tmp_path, loop, loop.optimizer.step, 4, scheduler=loop.scheduler)
+    assert loop.scheduler.last_epoch == 0
