@@ -104,6 +104,8 @@ def test_the_trainer_of_hugging_face_ends_with_the_tokens(tmp_path: Path, data: 
         str(tmp_path / "trainer"), per_device_train_batch_size=1, report_to="none", use_cpu=True
     )
     with joined(tmp_path) as (model, run):
+        if data is not DATA:  # the Trainer asks for it before it calls a callback
+            arguments.max_steps = run.num_steps
         given: Any = {"optimizers": (model.sgd, None), "callbacks": [GossamerCallback(run)]}
         Trainer(model, arguments, train_dataset=data, **given).train()
     saved = [path.name for path in tmp_path.glob("trainer/checkpoint-*")]
@@ -150,7 +152,7 @@ def test_only_a_long_wait_is_worth_a_warning() -> None:
     assert idling.idle_warning(4, {1: 1}, 10, 0.1) is None
 
 
-@pytest.mark.filterwarnings("ignore:.*train.tokens")
+@pytest.mark.filterwarnings("ignore::UserWarning")  # the listener gets them
 def test_a_worker_that_would_idle_names_the_setting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,16 +44,20 @@ async def warn_of_idling(
     """Compare this learner's rounds with the others' as it goes on, until it has warned once."""
     began_s = time.monotonic()
     compared = first_round
+    round_s = 0.0
+    is_idle = False  # and a straggler may yet be starting
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
-        if progress.rounds_completed <= compared:
+        if progress.rounds_completed > compared:
+            compared = progress.rounds_completed
+            round_s = (time.monotonic() - began_s) / (compared - first_round)
+        elif not is_idle:
             continue
-        compared = progress.rounds_completed
-        round_s = (time.monotonic() - began_s) / (compared - first_round)
         try:
             status = await client.status()
         except GossamerError:  # the worker's reports meet the same error, and act on it
             continue
+        is_idle = compared >= status.num_rounds
         others = {
             row.worker: row.rounds_completed
             for row in status.workers
