@@ -53,6 +53,8 @@ def test_the_losses_of_two_gpus_are_that_of_the_whole_batch(counts_all: bool) ->
 class HalfDone:
     """A run that has done 4 of 8 steps."""
 
+    tokens = None
+    _own = SimpleNamespace(ranks_per_batch=1)
     over, num_steps, steps_completed = False, 8, 4
     _site = SimpleNamespace(size=1)
 

@@ -30,6 +30,7 @@ from gossamer.cluster.join.site import (
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
+from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.sharding.placement import Placement, rows_of_rank
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
     return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
 
 
-class GroupSite:
+class GroupSite(ReleasedSiteNames):
     """The processes of a process group; its rank 0 is the leader. See `Site`.
 
     They wait for each other in a second group, which uses gloo. There the process that waits for

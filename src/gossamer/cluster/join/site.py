@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 import gossamer.errors
 from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.layout import plain_name
 
@@ -95,7 +96,7 @@ class Site(Protocol):
         """Leave the site; the other processes do not wait for this one any more."""
 
 
-class LoneProcess:
+class LoneProcess(ReleasedSiteNames):
     """A site of one process."""
 
     is_leader = True
