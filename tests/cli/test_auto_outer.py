@@ -24,7 +24,7 @@ from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from harnesses.command_line import Outcome
-from harnesses.joining import coordinator
+from harnesses.joining import coordinator, own_worker
 
 AUTO = gm.DiLoCo(inner_steps=2, outer="auto")
 RECIPE = """
@@ -104,6 +104,18 @@ def test_a_coordinator_keeps_its_values_and_a_loop_takes_them(tmp_path: Path) ->
     store = tmp_path / "run.sqlite"
     assert coordinator_of(*larger, store=store).configuration["method"] == first.identity()
     assert coordinator_of(*larger, store=store, begin_again=True).outer == outer_rule(4, 50)
+
+
+def test_a_loop_is_warned_if_a_new_store_changes_its_values(tmp_path: Path) -> None:
+    def train(method: gm.Method, rounds: int) -> None:
+        store = tmp_path / str(rounds)
+        with coordinator(store, method, workers=1, rounds=rounds, linger_s=0.1) as address:
+            own_worker(address, AUTO, lambda: rounds, worker=0, folder=tmp_path / "run")
+
+    train(gm.DiLoCo(inner_steps=2, outer_momentum=0.25), 1)
+    with pytest.warns(UserWarning) as warned:
+        train(gm.DiLoCo(inner_steps=2, outer_momentum=0.5), 2)
+    assert any("outer_momentum = 0.25" in str(each.message) for each in warned)
 
 
 def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:

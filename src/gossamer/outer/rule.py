@@ -31,8 +31,11 @@ def outer_values_in(settings: Mapping[str, Any]) -> OuterValues | None:
 
 
 def outer_rule(num_workers: int, num_rounds: int) -> OuterValues:
-    """Return the values for a run."""
-    if num_workers == 1:
-        return OuterValues(1.0, 0.0)
-    momentum = round(min(0.9, max(0.0, 1 - 1.4 * (num_workers * num_rounds) ** (-1 / 3))), 2)
-    return OuterValues(round(1 - momentum / 3, 2), momentum)
+    """Return values between plain averaging (1 / 0) and DiLoCo's for long runs (0.7 / 0.9).
+
+    Momentum remembers about 1 / (1 - momentum) rounds, which must be a small part of the run. It
+    also amplifies the noise of the outer gradient, of which an average over more workers has less.
+    """
+    memory_rounds = (num_workers * num_rounds**2) ** 0.2 / 1.4
+    momentum = min(0.9, max(0.0, 1 - 1 / memory_rounds))
+    return OuterValues(round(max(0.7, 1 - 0.4 * momentum), 2), round(momentum, 2))

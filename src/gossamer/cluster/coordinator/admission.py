@@ -69,10 +69,11 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
     except (ValueError, RecursionError):
         raise EventRefused("malformed", "the configuration is not JSON", permanent=True) from None
     difference = first_difference(own, given)
+    auto = ', or with outer = "auto" if the run has that' * ("method.outer_" in str(difference))
     raise EventRefused(
         "configuration",
         f"this worker's configuration is not the run's: {difference or 'fingerprints differ'} "
-        f"(the run's first); start it with the run's own recipe and files",
+        f"(the run's first); start it with the run's own recipe and files{auto}",
         permanent=True,
     )
 

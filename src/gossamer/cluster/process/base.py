@@ -22,7 +22,7 @@ from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import Job, StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
-from gossamer.cluster.process.outer_values import with_outer_of_run
+from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.wait_log import WaitLog
@@ -42,6 +42,7 @@ from gossamer.membership.protocol import Entry, Standing, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
+from gossamer.methods.auto_outer import is_auto
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
@@ -437,6 +438,10 @@ class Process(Participant):
             search = partial(restart_warning, option=option)
             known = self._runs_home, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
+                self._warn(warning)
+        if self.root and entry.start == "checkpoint" and is_auto(self._given_job.method):
+            compare = partial(changed_outer_warning, self.job, self.root)
+            if warning := await self._in_thread("reading its earlier settings", compare):
                 self._warn(warning)
         return entry
 

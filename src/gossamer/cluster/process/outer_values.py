@@ -4,22 +4,42 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from pathlib import Path
 
 from gossamer.cluster.job import Work
+from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.membership.protocol import Status
-from gossamer.methods.auto_outer import is_auto, resolve_outer
-from gossamer.outer.rule import OuterValues
+from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
+from gossamer.outer.rule import OuterValues, outer_values_in
 
 _log = logging.getLogger(__name__)
 
 
 def with_outer_of_run(job: Work, status: Status) -> Work:
     """Return `job` with the run's values in place of "auto", and say which they are."""
-    if not is_auto(job.method) or status.outer is None:  # another method is refused at the join
-        return job
     size = job.training.workers, job.training.rounds
+    if not is_auto(job.method):
+        # The author of a loop may never see what the coordinator prints.
+        if job.starts_differ and status.round < 0 and (note := outer_note(job.method, *size)):
+            _log.warning("%s", note)
+        return job
+    if status.outer is None:  # the run has another method, and refuses this process
+        return job
     values, rule = OuterValues(*status.outer), job.method.outer_for(*size)
     other = "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
     _log.warning('outer = "auto" takes the coordinator\'s %s%s', values, other)
     method = resolve_outer(job.method, *size, values)
     return replace(job, method=method)  # type: ignore[type-var]  # each job is a dataclass
+
+
+def changed_outer_warning(job: Work, folder: Path) -> str | None:
+    """Return a warning if a folder's run had other values, as after the loss of the store."""
+    recorded = settings_in(folder)
+    before = recorded and outer_values_in(recorded.configuration["method"])
+    now = outer_values_in(job.configuration["method"])
+    if before in (None, now):
+        return None
+    return (
+        f"this run had {before}, and its new coordinator has {now}; to keep the former, start the "
+        f"coordinator with them and a new --store"
+    )
