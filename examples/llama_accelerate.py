@@ -13,7 +13,7 @@ from transformers import get_cosine_schedule_with_warmup
 import gossamer as gm
 
 
-def main(address: str, folder: str) -> None:
+def main(address: str, folder: str, name: str = "diloco") -> None:
     text = small_llama.shipped_text()
     tokenizer = small_llama.make_tokenizer(text)
     data, held_out = small_llama.make_data(text, tokenizer)
@@ -22,7 +22,8 @@ def main(address: str, folder: str) -> None:
 
     accelerator = Accelerator(gradient_accumulation_steps=2)
     site = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
-    run = gm.join(address, method=gm.DiLoCo(inner_steps=20), model=model, site=site, folder=folder)
+    method = small_llama.method_named(name)
+    run = gm.join(address, method=method, model=model, site=site, folder=folder)
     loader = DataLoader(data[run.worker :: run.num_workers], batch_size=4, shuffle=True)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
@@ -41,11 +42,11 @@ def main(address: str, folder: str) -> None:
                     optimizer.zero_grad()
                 if accelerator.sync_gradients:
                     scheduler.step()
-                    if not run.step(loss, num_samples=8):
+                    if not run.step(loss, num_samples=8 * small_llama.TOKENS):
                         break
     model = accelerator.unwrap_model(model)
     print(f"held-out loss {small_llama.held_out_loss(model, held_out):.4f}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:3])
+    main(*sys.argv[1:4])

@@ -13,7 +13,7 @@ from transformers import get_cosine_schedule_with_warmup
 import gossamer as gm
 
 
-def main(address: str, folder: str) -> None:
+def main(address: str, folder: str, name: str = "diloco") -> None:
     text = small_llama.shipped_text()
     tokenizer = small_llama.make_tokenizer(text)
     data, held_out = small_llama.make_data(text, tokenizer)
@@ -21,7 +21,8 @@ def main(address: str, folder: str) -> None:
     model = small_llama.make_model(tokenizer)
 
     fabric = Fabric(devices=1)
-    run = gm.join(address, method=gm.DiLoCo(inner_steps=20), model=model, folder=folder)
+    method = small_llama.method_named(name)
+    run = gm.join(address, method=method, model=model, folder=folder)
     loader = DataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
     model, optimizer = fabric.setup(model, torch.optim.AdamW(model.parameters(), lr=2e-3))
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
@@ -36,10 +37,10 @@ def main(address: str, folder: str) -> None:
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
-                if not run.step(loss, num_samples=8):
+                if not run.step(loss, num_samples=batch["input_ids"].numel()):
                     break
     print(f"held-out loss {small_llama.held_out_loss(model.module, held_out):.4f}")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:3])
+    main(*sys.argv[1:4])

@@ -2,10 +2,12 @@ r"""A Hugging Face Llama, sharded by FSDP2 at each site, with any of the four sy
 
 This starts two sites of two processes each, on the CPU, or on GPUs if you add `--gpus 2`:
 
-    gossamer launch --method gasloc:inner_steps=10 --workers 2 --rounds 4 --out runs/fsdp -- \
-        torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py gasloc
+    gossamer launch --method decoupled_diloco:inner_steps=10,outer=auto --workers 2 --rounds 4 \
+        --set train.tokens=40k --out runs/fsdp -- \
+        torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py decoupled_diloco
 
-For `gasloc`, in both places, you can put `factored_gossip`, `decoupled_diloco` or `local_mixvr`.
+The sites end together when they have trained on 40,000 tokens. Without `--set train.tokens`, you
+can put `factored_gossip` or `gasloc` in both places, or `local_mixvr` without `outer=auto`.
 It takes about two minutes, and each site saves the model in runs/fsdp/worker-NNN/model.
 """
 
@@ -23,9 +25,9 @@ from torch.distributed.fsdp import fully_shard
 import gossamer as gm
 
 METHODS = {
-    "factored_gossip": gm.FactoredGossip(inner_steps=10),
-    "gasloc": gm.GASLoC(inner_steps=10),
-    "decoupled_diloco": gm.DecoupledDiLoCo(inner_steps=10),
+    "factored_gossip": gm.FactoredGossip(inner_steps=10, outer="auto"),
+    "gasloc": gm.GASLoC(inner_steps=10, outer="auto"),
+    "decoupled_diloco": gm.DecoupledDiLoCo(inner_steps=10, outer="auto"),
     "local_mixvr": gm.LocalMixVR(inner_steps=10),
 }
 BATCH = 2  # blocks of each process
@@ -52,7 +54,10 @@ def main(method: gm.Method) -> None:
     else:
         optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 
-    with gm.join(method=method, model=model, optimizer=optimizer, site=dist.group.WORLD) as run:
+    run = gm.join(method=method, model=model, site=dist.group.WORLD)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, run.num_steps)
+    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    with run:
         while not run.over:
             step = run.steps_completed
             seed = hash((run.worker, dist.get_rank(), step))
@@ -65,8 +70,13 @@ def main(method: gm.Method) -> None:
                 loss.backward()
                 return loss
 
-            loss = closure if method.makes_own_steps else optimizer.step(closure)
-            run.step(loss, num_samples=tokens.numel())
+            if method.makes_own_steps:
+                run.step(closure, num_samples=tokens.numel())
+                scheduler.step()
+            else:
+                loss = optimizer.step(closure)
+                scheduler.step()
+                run.step(loss, num_samples=tokens.numel())
     if dist.get_rank() == 0:
         print(f"training loss in the last round: {run.summary['train_loss']:.3f}")
     dist.destroy_process_group()

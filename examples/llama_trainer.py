@@ -11,14 +11,15 @@ import gossamer as gm
 from gossamer.integrations import GossamerCallback
 
 
-def main(address: str, folder: str) -> None:
+def main(address: str, folder: str, name: str = "diloco") -> None:
     text = small_llama.shipped_text()
     tokenizer = small_llama.make_tokenizer(text)
     data, held_out = small_llama.make_data(text, tokenizer)
     tokenizer.save_pretrained(f"{folder}/tokenizer")
     model = small_llama.make_model(tokenizer)
 
-    run = gm.join(address, method=gm.DiLoCo(inner_steps=20), model=model, folder=folder)
+    method = small_llama.method_named(name)
+    run = gm.join(address, method=method, model=model, folder=folder)
     arguments = TrainingArguments(
         output_dir=f"{folder}/trainer-{run.worker}",
         per_device_train_batch_size=8,
@@ -41,4 +42,4 @@ def main(address: str, folder: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:3])
+    main(*sys.argv[1:4])

@@ -2,12 +2,12 @@ r"""Your own training loop, on one machine or several.
 
 Start it once for each worker, with their coordinator:
 
-    gossamer launch --method diloco:inner_steps=50 --workers 2 --rounds 20 -- \
+    gossamer launch --method diloco:inner_steps=50,outer=auto --workers 2 --rounds 20 -- \
         python examples/own_loop.py
 
 Or start the coordinator and each worker yourself, on any machine:
 
-    gossamer coordinator --method diloco:inner_steps=50 --workers 2 --rounds 20 \
+    gossamer coordinator --method diloco:inner_steps=50,outer=auto --workers 2 --rounds 20 \
         --listen 127.0.0.1:7700
     python examples/own_loop.py 127.0.0.1:7700     # twice
 
@@ -37,7 +37,7 @@ def batch_of(worker: int, step: int) -> tuple[torch.Tensor, torch.Tensor]:
 def main(address: str | None) -> None:
     model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    method = gm.DiLoCo(inner_steps=50)
+    method = gm.DiLoCo(inner_steps=50, outer="auto")
     with gm.join(address, method=method, model=model, optimizer=optimizer) as run:
         while not run.over:
             inputs, targets = batch_of(run.worker, run.steps_completed)

@@ -142,7 +142,7 @@ def test_the_how_to_leads_from_a_script_to_two_sites(tmp_path: Path) -> None:
     )
     (tmp_path / "train.py").write_text(script, "utf-8")
     subprocess.run(["patch", "train.py"], input=changes, text=True, cwd=tmp_path, check=True)
-    (listens,) = re.findall(r"coordinator --method diloco:inner_steps=50 .* --listen (\S+)", page)
+    (listens,) = re.findall(r"coordinator --method diloco:inner_steps=50,.* --listen (\S+)", page)
     with coordinator(tmp_path, gm.DiLoCo(inner_steps=5), workers=2, rounds=2) as address:
         script = (tmp_path / "train.py").read_text("utf-8")
         for given, here in ((listens, address), ("inner_steps=50", "inner_steps=5")):
