@@ -209,6 +209,19 @@ async def test_a_lying_length_is_refused(caplog: pytest.LogCaptureFixture) -> No
         await there.exchange()
 
 
+@pytest.mark.parametrize("waits_first", [True, False])
+async def test_a_message_that_is_too_large_ends_the_wait_for_it(waits_first: bool) -> None:
+    tag = Tag("large", 0)
+    async with victim() as there:
+        waiting = there.transport.recv(0, tag, 20.0)
+        received = asyncio.ensure_future(waiting) if waits_first else waiting
+        sent = there.honest.send(1, tag, torch.zeros(10**6 + 1)).delivered()
+        for end in (sent, received):
+            with pytest.raises(LinkFailed, match=r"large.*4000004.*4000000"):
+                await end
+        await there.exchange()
+
+
 async def test_a_replayed_message_is_refused() -> None:
     async with victim() as there, channel(there.address) as opened:
         assert (await say(opened, frames()))[-1].kind == "accepted"

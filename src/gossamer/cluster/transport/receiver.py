@@ -231,11 +231,6 @@ class Receiver:
                 f"a message from worker {header.sender} to worker {header.receiver} reached "
                 f"worker {self.worker}; are the addresses right?",
             )
-        if header.num_bytes > self.limits.payload_max:
-            raise Refused(
-                Reason.SIZE,
-                f"{header.num_bytes} bytes; at most {self.limits.payload_max:.0f} are taken",
-            )
         if header.receiver_process_id not in (NO_PROCESS_ID, self.process_id):
             raise Refused(Reason.LIFE, f"worker {self.worker} has started again")
         return header
@@ -248,6 +243,14 @@ class Receiver:
         Args:
             attempt: the header of this stream; the entry has that of the first.
         """
+        # Not with the header's other checks: the entry has to fail, so that the wait for it ends.
+        if attempt.num_bytes > self.limits.payload_max:
+            raise Refused(
+                Reason.SIZE,
+                f"a message ({attempt.tag.kind}) has {attempt.num_bytes} bytes; at most "
+                f"{self.limits.payload_max:.0f} are taken. Send it in parts, or raise the method's "
+                f"`payload_vectors_max`",
+            )
         patience_s = 0.0  # a sender that must wait learns it at once, and can send other messages
         while not await box.admit(entry, patience_s):
             await stream.open(self._reply(context, Reply("progress", entry.received)))
