@@ -53,7 +53,14 @@ class StepEngine(Protocol):
     ) -> TrainReport:
         """Do inner steps, and call `on_step` after each."""
 
-    def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor, /) -> Tensor:
+    def predict(
+        self,
+        parameters: Tensor,
+        buffers: Tensor,
+        counters: Tensor,
+        positions_max: int | None = None,
+        /,
+    ) -> Tensor:
         """Return the log-probabilities of the model with these values on the probe batch."""
 
 

@@ -199,6 +199,10 @@ class Context(Outlet, Protocol):
         """Return whether averages go in segments, so that a broken link is noticed in the first."""
 
     @property
+    def bounds_predictions(self) -> bool:
+        """Return whether the JS distance is sampled, and may be unknown; not in older tapes."""
+
+    @property
     def takes_means_early(self) -> bool:
         """Return whether an all-reduce adopts its first segments while it sends later ones.
 
@@ -379,10 +383,11 @@ class Context(Outlet, Protocol):
             ConfigError: a point is no [P]; or, with `gm.join`, `Method.makes_own_steps` is false.
         """
 
-    async def predict(self) -> Tensor:
+    async def predict(self, positions_max: int | None = None) -> Tensor:
         """Return log-probabilities [positions, classes] of the model on the run's probe batch.
 
-        Charged as a forward pass.
+        Charged as a forward pass. Of more than `positions_max` positions that many are taken,
+        the same in all workers and rounds.
         """
 
     def task_group(self) -> TaskGroup:
@@ -393,6 +398,9 @@ class Context(Outlet, Protocol):
 
     async def checkpoint(self, state: MethodState) -> None:
         """Publish `state`: for checkpoints, donors and measurements. `rounds` calls it."""
+
+    def warn_once(self, topic: str, message: str) -> None:
+        """Warn the user, unless this worker has already warned of `topic`."""
 
     def record(self, name: str, value: float) -> None:
         """Record a metric of this worker in this round.

@@ -2,6 +2,7 @@
 
 - `replicas`, `settings`: what is measured at a boundary, and the recipe's `[measure]` section.
 - `consensus`, `divergence`: distances between parameters (L2) and predictions (Jensen-Shannon).
+- `sampled_divergence`: an estimate of the latter that takes few bytes.
 - `sensitivity`: the blocks of a model that cause the disagreement.
 - `overshoot`: the warning for a run that ends well above its lowest loss.
 - `round_complexity`: the rounds that convex methods need in theory.

@@ -32,8 +32,9 @@ Departures  Matchings of Mix1 and Mix2 are independent by default, as the paper'
             assumes; `matchings = "shared"` pairs the same workers in both. The trigger on the
             Jensen-Shannon distance is reconstructed: the group that is about to mix (the pair, or
             everybody) compares its predictions on a fixed probe batch, and mixes only above the
-            threshold. Buffers are averaged at the outer step, not in Mix1. `mix1_weight` below 1 is
-            a lazy Mix1, as NoLoCo's; the paper has none.
+            threshold, or if the distance is unknown. That of large predictions is estimated from a
+            sample. Buffers are averaged at the outer step, not in Mix1. `mix1_weight` below 1 is a
+            lazy Mix1, as NoLoCo's; the paper has none.
 
 Reduces to  diloco     when mix2 = "global", whatever Mix1 is
             local_sgd  when mix1 = mix2 = "global", lr = 1 and mu = 0
@@ -41,7 +42,7 @@ Reduces to  diloco     when mix2 = "global", whatever Mix1 is
 
 Cost        sent per worker and round, in P values: Mix1 global 2 (M-1)/M overlapped, pair 1
             overlapped; Mix2 the same, blocking, times the subset's share; mix_momentum doubles
-            Mix1; a trigger adds one probe's predictions per peer of the group
+            Mix1; a trigger adds at most 32 KiB per peer of the group
             extra memory: 2 P (z, v), P for x while training, and P for a partner's vector in Mix2
             (Delta lies where the gradient was)
 
@@ -52,6 +53,7 @@ Fails       a failed pair keeps its own values; a global mix averages the surviv
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -124,7 +126,7 @@ class FactoredGossip(OuterMethod):
         ge=0,
         le=1,
         description="do Mix2 only where the JS distance between the workers' predictions is "
-        "larger; left out: in every round",
+        "larger, or unknown; left out: in every round",
         examples=[0.1],
     )
     outer_learning_rate: float = outer_learning_rate()
@@ -246,7 +248,8 @@ class FactoredGossip(OuterMethod):
             partner = self._partner(ctx, round_, "mix2")
             group = tuple(sorted({ctx.worker, partner})) if partner is not None else (ctx.worker,)
         distance = await group_js_distance(ctx, round_, group)
-        ctx.record("trigger_js_distance", distance)
+        if math.isfinite(distance):  # else it is unknown, and the group mixes
+            ctx.record("trigger_js_distance", distance)
         ctx.record("mix2_runs", float(distance > self.js_threshold))
         return distance > self.js_threshold
 

@@ -106,9 +106,11 @@ class _Trainer:
     ) -> tuple[list[Tensor], TrainReport]:
         return self._engine.gradients(self._replica, points, num_batches)
 
-    async def predict(self) -> Tensor:
+    async def predict(self, positions_max: int | None = None) -> Tensor:
         replica = self._replica
-        return self._engine.predict(replica.parameters, replica.buffers, replica.counters)
+        return self._engine.predict(
+            replica.parameters, replica.buffers, replica.counters, positions_max
+        )
 
 
 def _at_once(work: Callable[[], R]) -> Awaitable[R]:
@@ -185,6 +187,7 @@ class Player:
         self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
         self._ctx.answers_between_steps = self.part.about.get("answers_between_steps", False)
         self._ctx.takes_means_early = self.part.about.get("takes_means_early", False)
+        self._ctx.bounds_predictions = self.part.about.get("bounds_predictions", False)
         self.state: MethodState | None = None
         self.task: asyncio.Task[None] | None = None
 

@@ -125,7 +125,7 @@ class WorkerContext(Outlet, Mail):
         advice: warns of mistakes in a user's method; None for syncers and in a replay.
         continues, estimates_tokens, answers_between_steps: see
             `gossamer.comm.syncers.letters.LetterContext`.
-        takes_means_early: see `gossamer.comm.context.Context`.
+        takes_means_early, bounds_predictions: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         failure: why the method has called its result spoilt; None if it has not.
     """
@@ -137,6 +137,7 @@ class WorkerContext(Outlet, Mail):
     estimates_tokens: bool = True
     answers_between_steps: bool = False
     takes_means_early: bool = False
+    bounds_predictions: bool = True
     needed_ahead: Callable[[], int] | None = None
 
     def __init__(
@@ -555,8 +556,8 @@ class WorkerContext(Outlet, Mail):
         self._count(report)
         return gradients
 
-    async def predict(self) -> Tensor:
-        work = self._trainer.predict()
+    async def predict(self, positions_max: int | None = None) -> Tensor:
+        work = self._trainer.predict(positions_max)
         return await (work if self.recorder is None else self.recorder.compute(("predict",), work))
 
     async def _training(self, name: str, work: Awaitable[R]) -> R:

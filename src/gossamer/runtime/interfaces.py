@@ -54,7 +54,7 @@ class Trainer(Protocol):
     ) -> tuple[list[Tensor], TrainReport]:
         """Return mean gradients [P] at `points` over the next batches."""
 
-    async def predict(self) -> Tensor:
+    async def predict(self, positions_max: int | None = None) -> Tensor:
         """Return log-probabilities on the probe batch."""
 
 

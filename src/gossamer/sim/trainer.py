@@ -135,13 +135,15 @@ class SimTrainer:
         self._run.listener.on_steps(report.num_steps)
         return report
 
-    async def predict(self) -> Tensor:
+    async def predict(self, positions_max: int | None = None) -> Tensor:
         run, replica = self._run, self._replica
         start = run.loop.time_ns()
         work_s = run.timing.step_time * FORWARD_SHARE
         await sleep_until_ns(run.compute.finish_ns_of(replica.worker, start, work_s))
         await run.thaw(replica.worker)
-        return run.engine.predict(replica.parameters, replica.buffers, replica.counters)
+        return run.engine.predict(
+            replica.parameters, replica.buffers, replica.counters, positions_max
+        )
 
 
 def _joined(reports: Sequence[TrainReport]) -> TrainReport:

@@ -511,7 +511,13 @@ class Engine:
         """Return whether the task's models give distributions that can be compared."""
         return isinstance(self.task, Predicts)
 
-    def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Tensor:
+    def predict(
+        self,
+        parameters: Tensor,
+        buffers: Tensor,
+        counters: Tensor,
+        positions_max: int | None = None,
+    ) -> Tensor:
         """Log-probabilities on the fixed probe batch, fp32 [positions, classes]."""
         if not isinstance(self.task, Predicts):
             raise ConfigError(
@@ -520,7 +526,7 @@ class Engine:
             )
         with self._evaluating(parameters, buffers, counters):
             logits = self.task.predict(self.model, moved(self.task.probe_batch(), self.device))
-            return log_probabilities(logits)
+            return log_probabilities(logits, positions_max)
 
     def write(
         self, parameters: Tensor, buffers: Tensor, counters: Tensor, num_texts: int

@@ -256,14 +256,21 @@ class UserEngine:
             self._scratch = torch.empty_like(self.replica.parameters)
         return self._scratch
 
-    def predict(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> Tensor:
+    def predict(
+        self,
+        parameters: Tensor,
+        buffers: Tensor,
+        counters: Tensor,
+        positions_max: int | None = None,
+    ) -> Tensor:
         """Return the log-probabilities from the user's `predict`, fp32 [positions, classes]."""
         if self._predict is None:
             raise ConfigError(
                 "this method compares predictions: give `predict=`, a function of the model that "
                 "returns its logits on a fixed batch, the same on all workers"
             )
-        return to_device(self._ask(Asked("predict")), self.replica.parameters.device)
+        log_probs = log_probabilities(self._ask(Asked("predict")), positions_max)
+        return to_device(log_probs.cpu(), self.replica.parameters.device)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the model's state by name, with the parameters that the workers have agreed on."""
@@ -616,7 +623,7 @@ class UserEngine:
             logits = self._predict(model)
         for module, is_training in modes:  # frozen normalisation layers may stay in `eval`
             module.training = is_training
-        return log_probabilities(logits).cpu()
+        return logits
 
 
 def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:

@@ -58,7 +58,7 @@ _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
 RESTART_S = 60.0  # long enough for a coordinator that is started again by a program
-SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions, buffers and reports are below this
+SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions and reports are below this
 CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
 LONG_VECTOR = 1 << 20  # parameters; arithmetic on fewer takes less time than another thread
 
@@ -390,13 +390,14 @@ class Process(Participant):
         until they are read.
         """
         size = self._replica.parameters.nbytes
+        buffers = max(self._replica.buffers.nbytes, self._replica.counters.nbytes)
         workers = self.job.training.workers
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
         has_letters = self.job.method.num_syncers > 0
         method = self.job.method
         planned = workers + method.num_syncers
         return Limits(
-            payload_max=max(method.payload_vectors_max * size, SMALL_PAYLOAD_BYTES),
+            payload_max=max(method.payload_vectors_max * size, buffers, SMALL_PAYLOAD_BYTES),
             keepalive=self.job.settings.keepalive_s,
             untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
             connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
@@ -475,6 +476,7 @@ class Process(Participant):
             "takes_means_early": ctx.takes_means_early,
             "norms_by_blocks": Engine.norms_by_blocks,
             "compares_buffers": True,
+            "bounds_predictions": ctx.bounds_predictions,
         }
         return self._tape.part({**entry, **about, **ways})
 

@@ -355,8 +355,10 @@ class ThreadTrainer:
             lambda: engine.gradients(self._replica, held, num_batches, on_step=pacer)
         )
 
-    async def predict(self) -> Tensor:
+    async def predict(self, positions_max: int | None = None) -> Tensor:
         replica = self._replica
         return await self._in_thread(
-            lambda: self._engine.predict(replica.parameters, replica.buffers, replica.counters)
+            lambda: self._engine.predict(
+                replica.parameters, replica.buffers, replica.counters, positions_max
+            )
         )
