@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from gossamer.sim.listener import Listener, StopFlag
     from gossamer.sim.network.links import Network
     from gossamer.sim.simulate import SimulationResult
+    from gossamer.subset_choice import choose_subset
     from gossamer.tasks.causal_lm import CausalLMTask
     from gossamer.tasks.images import ImageTask
     from gossamer.tasks.models.adapters import LoRA
@@ -130,6 +131,7 @@ __all__ = [
     "all_reduce_until_complete",
     "average_pair",
     "build_method",
+    "choose_subset",
     "join",
     "load",
     "random_partner",
@@ -196,6 +198,7 @@ _HOMES = {
     "all_reduce_until_complete": "gossamer.comm.collectives",
     "average_pair": "gossamer.comm.pairs",
     "build_method": "gossamer.methods",
+    "choose_subset": "gossamer.subset_choice",
     "join": "gossamer.cluster.join.run",
     "load": "gossamer.runs",
     "random_partner": "gossamer.comm.pairs",
@@ -209,7 +212,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'gossamer' has no attribute {name!r}")
     home = _HOMES[name]
-    if home.startswith("gossamer.cluster."):
+    if home.startswith(("gossamer.cluster.", "gossamer.subset_choice")):
         with import_module("gossamer.utils.shell").needs_extra("cluster", f"gossamer.{name}"):
             import_module(home)
     return getattr(import_module(home), name)

@@ -113,7 +113,7 @@ def _export_workers(folder: Path, out: Path, recipe: Path | None) -> Exported:
         return Exported(selection)
     if about := read_label(paths[0].parent).get("model"):
         _refuse_recipe(recipe)
-        _write_by_name(paths, *_shapes_in(about), out)
+        _write_by_name(paths, *shapes_in(about), out)
         return Exported(selection, _TRAINED_ONLY)
     own = paths[0].parent if selection.is_final else paths[0].parent.parent
     run = RunFolder(own.parent)
@@ -140,7 +140,7 @@ def _refuse_recipe(recipe: Path | None) -> None:
         raise ConfigError("--recipe would be ignored: a program has built this model; leave it out")
 
 
-def _shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
+def shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
     """Return the trained parameters and the buffers that a checkpoint of `gm.join` lists."""
     parameters, buffers = [], []
     for key, value in about.items():

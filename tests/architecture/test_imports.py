@@ -76,7 +76,7 @@ LAYERS = {
         {"plan", "report", "deployment"},
         {"launch", "reproduce"},
         {"experiments", "exporting"},
-        {"runs"},
+        {"runs", "subset_choice"},
         {"commands", "integrations"},
         {"cli"},
         {"__init__", "__main__"},

@@ -114,7 +114,7 @@ def sensitivity(
 
     The command averages one block of the model at a time over the workers, and measures how much
     the JS distance of their predictions falls. Then it proposes which blocks the workers should
-    average.
+    average. For the model of your own loop, call `gm.choose_subset`.
 
     Examples:
 
@@ -167,8 +167,16 @@ class _Trained:
 def _of_run(path: Path) -> _Trained:
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
+    from gossamer.utils.run_files import WORKER_GLOB
 
     folder = RunFolder(path)
+    if any(path.glob(WORKER_GLOB)) and (
+        not folder.has_begun or folder.settings()["task.name"] == "program"
+    ):
+        raise ConfigError(
+            f"{str(path)!r} does not record how to build its model; if your own loop has trained "
+            f"it, call gm.choose_subset({str(path)!r}, model=model, predict=predict) in Python"
+        )
     prepared = prepare(folder.recipe())
     return _Trained(prepared, folder.worker_parameters(), folder.averaged_model())
 

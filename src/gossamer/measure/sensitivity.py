@@ -149,6 +149,12 @@ def rank_blocks(
     return SensitivityResult(baseline, tuple(rows))
 
 
+def check_share(share: float) -> None:
+    """Raise `ConfigError` for a share of the parameters outside (0, 1]."""
+    if not 0 < share <= 1:
+        raise ConfigError(f"the share of the parameters must be above 0 and at most 1; got {share}")
+
+
 def propose_subset(result: SensitivityResult, share: float) -> tuple[Block, ...]:
     """Return the blocks to mix for at most `share` (0 to 1) of the parameters, best first.
 
@@ -157,8 +163,7 @@ def propose_subset(result: SensitivityResult, share: float) -> tuple[Block, ...]
 
     Raises `ConfigError` for a share outside (0, 1], or where no helpful block fits.
     """
-    if not 0 < share <= 1:
-        raise ConfigError(f"the share of the parameters must be above 0 and at most 1; got {share}")
+    check_share(share)
     if result.baseline_js == 0:
         raise ConfigError(
             "the workers predict the same (JS distance 0), so no block drives them apart: their "

@@ -86,7 +86,7 @@ def worker_folders_of(run: Path) -> dict[int, Path]:
     return {}
 
 
-def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) -> Selection:
+def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None = None) -> Selection:
     """Return the models in the workers' folders that make up the newest model of their run.
 
     These are of the newest generation. If its newest round is the last of the run, they are the
@@ -94,7 +94,7 @@ def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) 
     would continue from. Damaged checkpoints are skipped with a warning.
 
     Args:
-        result: the name of the trained model in a worker's folder.
+        result: the name of the trained model in a worker's folder; None: only checkpoints count.
         run_id: of the run; None: the folders must all be of one.
 
     Raises `ConfigError` if there is no model, or if there are several runs.
@@ -117,8 +117,9 @@ def select_models(run: Path, *, result: str = FINAL, run_id: str | None = None) 
             return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
+    no_result = "" if result is None else f"no worker-NNN/{result}, and "
     raise ConfigError(
-        f"{run} has no worker-NNN/{result}, and no checkpoint of a worker; if the workers ran on "
+        f"{run} has {no_result}no checkpoint of a worker; if the workers ran on "
         f"other machines, copy their folders to it"
     )
 
@@ -132,7 +133,7 @@ def read_label(checkpoint: Path) -> dict[str, Any]:
     return label if isinstance(label, dict) else {}
 
 
-def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
+def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]:
     """Return the checkpoints and the result in a worker's folder."""
     checkpoints = complete(folder)
     models = []
@@ -149,7 +150,7 @@ def _saved_in(folder: Path, worker: int, result: str) -> list[SavedModel]:
         )
         if label or _is_valid(model):  # which warns of the damage
             models.append(model)
-    if (folder / result).exists():
+    if result is not None and (folder / result).exists():
         summary = read_summary(folder)
         own = [m.generation or 0 for m in models if m.run_id == summary.get("run_id")]
         final = SavedModel(
