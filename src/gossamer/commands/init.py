@@ -37,7 +37,7 @@ class Kind:
 
 KINDS = {
     "text": Kind("a small language model on text", "templates/text.toml"),
-    "images": Kind("a small network that classifies images", "digits.toml"),
+    "images": Kind("a small network that classifies images", "templates/images.toml"),
     "own-model": Kind(
         "a model and data of your own", "templates/own-model.toml", "examples/own_model.py"
     ),

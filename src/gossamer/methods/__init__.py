@@ -90,6 +90,10 @@ PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
         {"mix1": "global", "mix2": "pair", "mix2_subset": PAPER_SUBSET},
     ),
     "LocalM1M2": ("factored_gossip", {"mix1": "pair", "mix2": "pair"}),
+    "local_mixvr-stable": (
+        "local_mixvr",
+        {"gamma_weighs": "average", "momentum_weighs": "gradient"},
+    ),
     "sparseloco-overlapped": ("sparseloco", {"overlap": True}),
 }
 
