@@ -7,7 +7,7 @@ This starts two sites of two processes each, on the CPU, or on GPUs if you add `
         torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py decoupled_diloco
 
 The sites end together when they have trained on 40,000 tokens. Without `--set train.tokens`, you
-can put `factored_gossip` or `gasloc` in both places, or `local_mixvr` without `outer=auto`.
+can put `factored_gossip` or `gasloc` in both places, or `local_mixvr-stable` without `outer=auto`.
 It takes about two minutes, and each site saves the model in runs/fsdp/worker-NNN/model.
 """
 
@@ -28,6 +28,7 @@ METHODS = {
     "factored_gossip": gm.FactoredGossip(inner_steps=10, outer="auto"),
     "gasloc": gm.GASLoC(inner_steps=10, outer="auto"),
     "decoupled_diloco": gm.DecoupledDiLoCo(inner_steps=10, outer="auto"),
+    "local_mixvr-stable": gm.build_method("local_mixvr-stable", {"inner_steps": 10}),
     "local_mixvr": gm.LocalMixVR(inner_steps=10),
 }
 BATCH = 2  # blocks of each process

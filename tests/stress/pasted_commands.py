@@ -213,11 +213,11 @@ pkill -INT -f 'out runs/smal[l]' &
         compare digits --tune train.learning_rate=1e-3..1e-1 --tries 8 --seeds 5
         compare digits --method diloco --method gasloc --set faults.crash_rate=20 \
 --set faults.mean_downtime=10s
-        compare digits --method diloco --method local_mixvr --seeds 5
+        compare digits --method diloco --method local_mixvr-stable --seeds 5
         compare digits --method diloco --method local_sgd --method GlobalM1 --seeds 3 \
 --set train.rounds=4 --set measure.every=4
         compare digits --method local_mixvr --method local_sgd
-        compare digits --method local_mixvr --method local_sgd --method local_momentum
+        compare digits --method local_mixvr-stable --method local_sgd --method local_momentum
         compare fashion --method local_mixvr --method local_sgd
         compare paper-text --set train.learning_rate=2.3e-3 --seeds 3 --method diloco \
 --method GlobalM1LocalM2 --method GlobalM1LocalM2-subset:mix2_subset=embedding+head \

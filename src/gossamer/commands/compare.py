@@ -133,7 +133,7 @@ def compare(
 
     Examples:
 
-        gossamer compare digits --method diloco --method local_mixvr --seeds 5
+        gossamer compare digits --method diloco --method local_mixvr-stable --seeds 5
 
         gossamer compare digits --alone --set measure.every=1
 

@@ -1,7 +1,8 @@
 """Local MixVR: variance-reduced local steps, and a larger batch at each average.
 
-Best for    SGD with few rounds and noisy gradients, such as image models: variance reduction makes
-            long rounds pay. Not for models that need AdamW.
+Best for    convex problems with noisy gradients, where it needs fewer rounds than minibatch SGD,
+            accelerated or not. On image models it has not beaten local_sgd, which costs half the
+            gradients. Not for models that need AdamW. Start with `local_mixvr-stable`.
 
 Source:     T. Dahan, B. Hamoud, R. Reshef, M. Jaggi, K. Levy, "Local MixVR: Breaking the
             Communication-Sample Dependence in Distributed Learning", arXiv:2606.01128v1,
@@ -37,6 +38,8 @@ Schedules   "theory"    beta_t = 1/t, gamma_t = 2/(t + 2), eta_t = t eta. The st
             "constant"  beta, gamma and eta as they are: the paper's experiments, with gamma = 0.95
                         and a momentum of 0.9. Each can be read in two ways: see gamma_weighs and
                         momentum_weighs, and what mu2_sgd says of the authors' earlier code.
+                        The preset `local_mixvr-stable` takes the other reading of both (beta = 0.9,
+                        gamma = 0.05); the default diverges on images at rates of 0.05 and 0.1.
 
 Parts       Each can be switched off, to see what it does. anytime_averaging off: x = w.
             variance_reduction off: local steps keep plain momentum, d <- beta g + (1 - beta) d,
