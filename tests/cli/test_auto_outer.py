@@ -65,12 +65,12 @@ def test_a_run_trains_with_the_values_that_it_prints_and_stores(
 def test_a_program_that_resumes_with_more_rounds_keeps_its_values(tmp_path: Path) -> None:
     simulate(AUTO, 4, checkpoint_dir=tmp_path)
     resumed = simulate(AUTO, 20, resume=tmp_path).parameters
-    fixed = gm.DiLoCo(inner_steps=2, **outer_rule(2, 4)._asdict())
+    fixed = gm.DiLoCo(inner_steps=2, **AUTO.outer_for(2, 4)._asdict())
     assert torch.equal(resumed, simulate(fixed, 20).parameters)
     assert not torch.equal(resumed, simulate(AUTO, 20).parameters)
 
 
-@pytest.mark.parametrize(("outer", "values"), [("auto", outer_rule(2, 4)), ("fixed", (0.7, 0.9))])
+@pytest.mark.parametrize(("outer", "values"), [("auto", AUTO.outer_for(2, 4)), ("fixed", (0.7, 0.9))])
 def test_a_recipe_that_resumes_keeps_its_values(
     gossamer: Callable[..., Outcome], recipe: Path, outer: str, values: tuple[float, float]
 ) -> None:
@@ -82,10 +82,10 @@ def test_a_recipe_that_resumes_keeps_its_values(
 def test_each_run_of_a_comparison_has_its_own_values(
     gossamer: Callable[..., Outcome], recipe: Path
 ) -> None:
-    words = "--method gasloc --method local_sgd --sweep train.workers=2,4 --out all"
+    words = "--method gasloc --method local_sgd --sweep train.workers=2,8 --out all"
     assert gossamer("compare", recipe, *words.split()).code == 0
     momenta = {run.settings.get("method.outer_momentum") for run in gm.load("all")}
-    assert momenta == {None, *(gm.GASLoC().outer_for(workers, 4)[1] for workers in (2, 4))}
+    assert momenta == {None, *(AUTO.outer_for(workers, 4)[1] for workers in (2, 8))}
 
 
 def test_a_coordinator_keeps_its_values_and_a_loop_takes_them(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_a_coordinator_keeps_its_values_and_a_loop_takes_them(tmp_path: Path) ->
     larger = of_user_loops("diloco:inner_steps=2,outer=auto", 4, 50, [], allowed=(), base=tmp_path)
     store = tmp_path / "run.sqlite"
     assert coordinator_of(*larger, store=store).configuration["method"] == first.identity()
-    assert coordinator_of(*larger, store=store, begin_again=True).outer == outer_rule(4, 50)
+    assert coordinator_of(*larger, store=store, begin_again=True).outer == outer_rule(4, 50, 2)
 
 
 def test_a_loop_is_warned_if_a_new_store_changes_its_values(tmp_path: Path) -> None:
@@ -123,7 +123,14 @@ def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
     program_session.new_run(given, [], tmp_path / "run")
     kept = json.loads((tmp_path / "run" / program_session.PROGRAM_JSON).read_text())
     _, configuration = program_session.LaunchedProgram(**kept | {"workers": 8}).resolved()
-    assert outer_values_in(configuration["method"]) == outer_rule(2, 10)
+    assert outer_values_in(configuration["method"]) == outer_rule(2, 10, 100)
+
+
+def test_the_rule_runs_from_plain_averaging_to_the_values_of_the_paper() -> None:
+    assert outer_rule(2, 1, 100) == (1, 0)
+    assert outer_rule(8, 1000, 100) == (0.7, 0.9)
+    assert outer_rule(2, 16, 6).effective_rate < outer_rule(2, 16, 50).effective_rate
+    assert gm.DiLoCo(codec="topk:0.1").outer_for(8, 1000) == (1, 0)
 
 
 def test_auto_beside_a_value_is_refused(recipe: Path) -> None:
@@ -158,11 +165,11 @@ def test_gasloc_accepts_what_auto_chooses(topology: str, workers: int) -> None:
         gm.GASLoC(topology=topology, **values._asdict()).validate_for(None, workers)
 
 
-@pytest.mark.parametrize(("workers", "rounds", "lines"), [(2, 10, 1), (4, 100, 0)])
+@pytest.mark.parametrize(("workers", "rounds", "lines"), [(2, 10, 1), (2, 70, 0)])
 def test_values_far_from_the_rule_get_one_line(
     workers: int, rounds: int, lines: int, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    simulate(gm.DiLoCo(inner_steps=1), rounds, workers=workers, task=Quadratic())
+    simulate(gm.DiLoCo(inner_steps=20), rounds, workers=workers, task=Quadratic())
     assert capfd.readouterr().err.count("auto") == lines
 
 

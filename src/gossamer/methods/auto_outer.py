@@ -23,7 +23,7 @@ class OuterMethod(Method):
     outer: Literal["fixed", "auto"] = Field(
         "fixed",
         description='"auto": choose outer_learning_rate and outer_momentum from the numbers of '
-        'workers and rounds; "fixed": use them as written, or their defaults',
+        'workers, rounds and inner steps; "fixed": use them as written, or their defaults',
         json_schema_extra=SHARED,
     )
     outer_learning_rate: float = outer_learning_rate()
@@ -47,7 +47,9 @@ class OuterMethod(Method):
 
     def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
         """Return the values that "auto" chooses for a new run."""
-        return outer_rule(num_workers, num_rounds)
+        if self.sparsifies:  # values arrive rounds late, and momentum then diverges
+            return OuterValues(1.0, 0.0)
+        return outer_rule(num_workers, num_rounds, self.inner_steps)
 
 
 def is_auto(method: Method) -> TypeGuard[OuterMethod]:

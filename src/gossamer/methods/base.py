@@ -304,6 +304,11 @@ class Method(Settings):
         return self.codec not in (PLAIN, "fp32")
 
     @property
+    def sparsifies(self) -> bool:
+        """Return whether the codec leaves values out."""
+        return is_sparse(self.codec)
+
+    @property
     def rounded_for_joiners(self) -> dict[str, Writing]:
         """Return the tensors that a joiner gets with fewer bits, as patterns of their names.
 

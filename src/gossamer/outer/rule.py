@@ -30,12 +30,13 @@ def outer_values_in(settings: Mapping[str, Any]) -> OuterValues | None:
     return OuterValues(*values) if all(isinstance(value, float) for value in values) else None
 
 
-def outer_rule(num_workers: int, num_rounds: int) -> OuterValues:
+def outer_rule(num_workers: int, num_rounds: int, inner_steps: int) -> OuterValues:
     """Return values between plain averaging (1 / 0) and DiLoCo's for long runs (0.7 / 0.9).
 
     Momentum remembers about 1 / (1 - momentum) rounds, which must be a small part of the run. It
     also amplifies the noise of the outer gradient, of which an average over more workers has less.
+    Rounds that are shorter than the sweep's get less: the inner momentum already spans them.
     """
-    memory_rounds = (num_workers * num_rounds**2) ** 0.2 / 1.4
-    momentum = min(0.9, max(0.0, 1 - 1 / memory_rounds))
-    return OuterValues(round(max(0.7, 1 - 0.4 * momentum), 2), round(momentum, 2))
+    memory_rounds = num_workers**0.2 * num_rounds**0.5 / 2
+    momentum = min(0.9, max(0.0, 1 - 1 / memory_rounds)) * min(1.0, inner_steps / 20)
+    return OuterValues(round(max(0.7, 1 - 0.6 * momentum), 2), round(momentum, 2))
