@@ -11,18 +11,13 @@ from torch import nn
 
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import add_differences_
-from gossamer.comm.news import (
-    LENGTHENING,
-    NOTHING,
-    News,
-    RoundTime,
-    Row,
-    steps_by_speed,
-)
+from gossamer.comm.news import NOTHING, News, Row, steps_by_speed
 from gossamer.comm.shown import PeerView
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
+from gossamer.methods.gasloc_first import BlockingGASLoC
+from gossamer.migrations.round_time import LENGTHENING, RoundTime, exchange_seconds
 from gossamer.mixing.topologies import parse_topology
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
@@ -286,13 +281,13 @@ PUBLISHED_STEPS = {
 
 
 @pytest.mark.parametrize(("topology", "share"), PUBLISHED_STEPS)
-def test_by_time_has_the_published_steps(topology: str, share: float) -> None:
+def test_with_blocking_links_it_has_the_published_steps(topology: str, share: float) -> None:
     """Worker 7 has a share of the others' 1 Gbit/s, over which the model takes three steps' time.
 
     Compared is the mean over all workers: those that it meets do as many steps, all others 30.
     """
     result = run(
-        GASLoC(inner_steps=30, topology=topology, local_steps="by_time"),
+        BlockingGASLoC(inner_steps=30, topology=topology, local_steps="by_time"),
         rounds=12,
         numerics="none",
         timing=Timing(step_time=1.0, parameters=93.75e6, payload_dtype="fp32"),
@@ -366,16 +361,7 @@ def test_news_spreads_from_peer_to_peer_and_old_news_does_not() -> None:
 
 
 def test_an_exchange_tells_of_the_slower_of_two_links() -> None:
-    news = News([], 3)
-    for worker in range(3):
-        news.note(worker, Row(0, 0.1))
-    news.note_exchange(0, 1, 40.0)  # nothing is known: it may have been either
-    assert news.row(0).exchange_s == 40.0
-    news.note_exchange(0, 2, 4.0)  # so it was worker 1's
-    assert news.row(0).exchange_s == 4.0
-    news.note(1, news.row(1)._replace(exchange_s=40.0))
-    news.note_exchange(0, 1, 40.0)
-    assert news.row(0).exchange_s == 4.0
-    news.note(2, news.row(2)._replace(exchange_s=4.0))
-    news.note_exchange(0, 2, 12.0)  # worker 2 has done better: our link is slower than it was
-    assert news.row(0).exchange_s == 8.0
+    assert exchange_seconds(0.0, 0.0, 40.0) == 40.0  # nothing is known: it may have been either
+    assert exchange_seconds(40.0, 0.0, 4.0) == 4.0  # so it was the former peer's
+    assert exchange_seconds(4.0, 40.0, 40.0) == 4.0
+    assert exchange_seconds(4.0, 4.0, 12.0) == 8.0  # the peer has done better: ours has slowed

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import AcceleratedGASLoC, GASLoC, Method
+from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
 from gossamer.sim.network.links import Network
@@ -155,8 +156,12 @@ def test_every_fault_plan_ends_in_a_result_or_a_typed_error(
     crashes: list[CrashAt], hangs: list[Hang], topology: str, seed: int
 ) -> None:
     method = gasloc(inner_steps=4, topology=topology, local_steps="by_time")
+    slow = [{"worker": 6, "bandwidth": "0.2MB/s"}] * (seed % 2)
+    network = Network(bandwidth="1MB/s", latency="50ms", deadline="30s", workers=slow)
     try:
-        result = run(method, faults=Faults(crashes=crashes, hangs=hangs), seed=seed)
+        result = run(
+            method, faults=Faults(crashes=crashes, hangs=hangs), seed=seed, network=network
+        )
     except RunFailed:
         return
     assert torch.isfinite(result.parameters).all()
@@ -330,21 +335,19 @@ def test_batches_and_the_learning_rate_go_by_rounds() -> None:
 def mean_round_s(rule: str, bandwidth: str, rounds: int = 40) -> tuple[float, SimulationResult]:
     """50 s of training, 4 s of an exchange, except over worker 6's link."""
     network = Network(bandwidth="1MB/s", workers=[{"worker": 6, "bandwidth": bandwidth}])
-    result = run(
-        gasloc(inner_steps=50, local_steps=rule), network=network, rounds=rounds, task=TinyMLP(),
-        numerics="none",
-    )  # fmt: skip
+    method = with_blocking_links(gasloc(inner_steps=50, local_steps=rule))  # as up to 0.3.0
+    result = run(method, network=network, rounds=rounds, task=TinyMLP(), numerics="none")
     times = per_round(result, "time_s")
     return (times[-1] - times[9]) / (rounds - 10), result
 
 
-def test_by_time_equal_links_change_nothing() -> None:
+def test_blocking_equal_links_change_nothing() -> None:
     seconds, result = mean_round_s("by_time", "1MB/s", rounds=15)
     assert seconds == pytest.approx(54, abs=0.01)
     assert per_round(result, "local_steps") == [50] * 15
 
 
-def test_by_time_a_slow_link_holds_nobody_up() -> None:
+def test_blocking_a_slow_link_holds_nobody_up() -> None:
     """Over the slow link an exchange takes 40 s; rounds take 1.5 times 50 s, and not 90 s."""
     # More than 90 s, as those who are ahead send to worker 6 before it has what it waits for.
     assert 90 <= mean_round_s("equal", "0.1MB/s")[0] == mean_round_s("by_speed", "0.1MB/s")[0] < 100
@@ -355,7 +358,7 @@ def test_by_time_a_slow_link_holds_nobody_up() -> None:
     assert "rests" not in result.summary["records"]
 
 
-def test_by_time_a_worker_whose_link_is_slower_than_a_round_mixes_in_some_rounds_only() -> None:
+def test_blocking_a_worker_whose_link_is_slower_than_a_round_mixes_in_some_rounds_only() -> None:
     """400 s over its link: so rarely that rounds are a quarter longer than 75 s on average."""
     assert mean_round_s("equal", "0.01MB/s")[0] > 400
     seconds, result = mean_round_s("by_time", "0.01MB/s", rounds=62)

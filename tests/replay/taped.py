@@ -69,6 +69,7 @@ class Taped:
         ctx.recorder = self._tapes[place]
         ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
         ways["takes_means_early"] = ctx.takes_means_early
+        ways["overlaps_slow_links"] = True
         ways["norms_by_blocks"] = Engine.norms_by_blocks
         with self._tapes[place].part({**ways, **about}):
             yield

@@ -108,6 +108,14 @@ def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     assert torch.equal(stacked(outcomes), parameters)
 
 
+def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
+    method = METHODS["gasloc"](inner_steps=INNER_STEPS, local_steps="by_time")
+    job = replace(job_of("gasloc"), method=method)
+    parameters = simulated(job, workers=[{"worker": 2, "bandwidth": "10kbit/s"}])
+    assert all("degree" in path.read_text() for path in run.glob(f"*/{tape.TAPE}"))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 @pytest.mark.parametrize("is_early", [False, True])
 def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     is_early: bool, run: Path, monkeypatch: pytest.MonkeyPatch

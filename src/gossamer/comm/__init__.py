@@ -4,7 +4,7 @@
 - `collectives`: averages over a group; with `segments`, `agreement`, `delivery`, `common`,
   `buffers`, `predictions`, `sparse_average` and `final_average`.
 - `pairs`, `neighbours`, `meetings`, `push`: gossip, which conserves the sum over all workers
-  whatever fails; `news` spreads the workers' speeds.
+  whatever fails; `news` spreads the workers' speeds, and `slow_links` spares a straggler's peers.
 - `outer_step`: the outer gradient before an average, and the step after it.
 - `coding`, `shown`, `checks`: encoding of payloads, and checks of what is received.
 - `state`, `manifest`, `rounding`: a method's state, for checkpoints and joiners.

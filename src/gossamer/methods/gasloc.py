@@ -14,7 +14,7 @@ Update      y_i     = x_i after H_i inner steps
 Symbols     paper    here                  unit / shape     default  where the default comes from
             H        inner_steps           inner steps      100      the paper uses 30, and 1
             H_i      local_steps           inner steps      H        section 3.2; see Departures
-            -        round_budget          of H steps       1.5      the four H_i that it has
+            -        round_budget          of H steps       1.5      its rounds in section 4.2
             N_i      topology              -                2-Peer   best of the sparse graphs there
             v        state.momentum        fp32 [P]         0        -
             lr       outer_learning_rate   -                0.9      figure 8: best for 2-Peer, and
@@ -26,13 +26,15 @@ Symbols     paper    here                  unit / shape     default  where the d
 Departures  On graphs whose workers have different numbers of neighbours, which the paper has none
             of, the mean has Metropolis weights 1 / (1 + max(d_i, d_j)): plain means there would
             count some workers more than others. lr and mu with which the workers drift apart are
-            refused. H_i follows measured times: "by_speed" lets all train for the same time;
-            "by_time" gives a round `round_budget` times that, which the exchange over a slow link
-            may use, and takes off the steps what it needs beyond. So does the peer that it meets,
-            which in the paper does H steps: its vector has to pass the same link. Workers whose
-            links are slower still mix in some rounds only. Batches and the learning rate's schedule
-            go by rounds: a worker with fewer steps skips batches. Random pairs and rings are drawn
-            among all workers, never from the edges of a given graph, which the paper allows.
+            refused. H_i follows measured step times, so that all train for the same time. Batches
+            and the learning rate's schedule go by rounds: a worker with fewer steps skips batches.
+            Random pairs and rings are drawn among all workers, never from the edges of a given
+            graph, which the paper allows.
+
+            The paper also cuts H_i behind a slow link. Its peers would still wait, as their y has
+            to pass that link after their H steps. So with "by_time" such an edge is left out of
+            D_i, and exchanges as much of x as it can during training (`comm.slow_links`):
+            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x.
 
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
@@ -40,6 +42,7 @@ Reduces to  diloco          complete graph
             FG-DiLoCo       lr = 1, mu = 0, and the same pairs for both of its mixes
 
 Cost        sent per worker and round: P values to each neighbour, blocking; 32 M bytes of news
+            ("by_time": 48 bytes more; over a slow link P / 8 to P values for all peers together)
             extra memory: P (v), and P during a round, P more per neighbour while mixing
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
@@ -58,10 +61,10 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.neighbours import add_differences_, mix_buffers, mix_neighbours, swap
-from gossamer.comm.news import News, RoundTime, steps_by_speed
+from gossamer.comm.neighbours import mix_buffers, mix_neighbours
+from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.outer_step import outer_step
-from gossamer.comm.shown import PeerView
+from gossamer.comm.slow_links import TimedMix
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
@@ -73,6 +76,7 @@ from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
 Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by peer
+_SPEED_NOISE = 1.2  # step times within this factor of the fastest count as healthy
 
 
 @dataclass(kw_only=True)
@@ -81,10 +85,12 @@ class GASLoCState(MethodState):
 
     Args:
         news: see `gossamer.comm.news.News`.
+        next_slice: where its next slice for a slow link begins, as a fraction of P.
     """
 
     momentum: Tensor
     news: list[float] = field(default_factory=list)
+    next_slice: float = 0.0
 
 
 class GASLoC(OuterMethod):
@@ -100,13 +106,14 @@ class GASLoC(OuterMethod):
     local_steps: Literal["equal", "by_speed", "by_time"] = Field(
         "equal",
         description='inner steps of a worker in a round: "equal": H for all; "by_speed": fewer '
-        'for slow workers; "by_time": fewer for slow workers and slow links',
+        'for slow workers; "by_time": the same, and a link far slower than the others exchanges '
+        "during training, so that nobody waits for it",
     )
     round_budget: float = Field(
         1.5,
         ge=1,
-        description='with local_steps = "by_time": duration of a round, as a multiple of the '
-        "time in which the fastest worker does H steps",
+        description='with local_steps = "by_time": a slow link is waited for if the round then '
+        "takes at most this multiple of the time in which the fastest worker does H steps",
     )
     allow_unstable: bool = Field(
         False,
@@ -130,10 +137,6 @@ class GASLoC(OuterMethod):
                 f'round_budget: needs local_steps = "by_time", got "{self.local_steps}"'
             )
         return self
-
-    @property
-    def _round_time(self) -> RoundTime:
-        return RoundTime(self.inner_steps, self.round_budget)
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         self.topology.validate_for(num_workers)
@@ -169,8 +172,13 @@ class GASLoC(OuterMethod):
             neighbours = graph.neighbours(ctx.worker)
             news = News(state.news, ctx.num_workers)
             point = await ctx.compute(copy_of, replica.parameters)
-            await self._train(ctx, round_, news, [peer for peer, _ in neighbours])
-            await self._mix(ctx, round_, news, neighbours)
+            timed = self._timed_mix(ctx, round_, news, neighbours)
+            async with ctx.task_group() as tasks:
+                if timed:
+                    state.next_slice = timed.begin(tasks, point, state.next_slice)
+                await self._train(ctx, round_, news, neighbours)
+                await (timed.mix() if timed else self._mix(ctx, round_, news, neighbours))
+            ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
             delta = ctx.scratch()
             await ctx.compute(torch.sub, point, replica.parameters, out=delta)
             await outer_step(
@@ -181,17 +189,39 @@ class GASLoC(OuterMethod):
                 learning_rate=self.outer_learning_rate,
                 momentum=self.outer_momentum,
             )
+            if timed:
+                await timed.add_slices(self._stale_gain)
             await mix_buffers(ctx, round_, neighbours)
 
-    async def _train(self, ctx: Context, round_: Round, news: News, peers: Sequence[int]) -> None:
+    def _timed_mix(
+        self, ctx: Context, round_: Round, news: News, neighbours: Neighbours
+    ) -> TimedMix | None:
+        if self.local_steps != "by_time":
+            return None
+        return TimedMix(
+            ctx, round_, news, neighbours, inner_steps=self.inner_steps, budget=self.round_budget
+        )
+
+    @property
+    def _stale_gain(self) -> float:
+        """Return how strongly differences of x are mixed, which are a round old when added.
+
+        Where the inner steps have removed a difference already, both corrections add up. They
+        oscillate if the gain and lr (1 + 2 mu) / (1 + mu) together reach 2.
+        """
+        lr, mu = self.outer_learning_rate, self.outer_momentum
+        return min(1.0, max(0.1, 0.8 * (2 - lr * (1 + 2 * mu) / (1 + mu))))
+
+    def _steps(self, worker: int, round_: Round, news: News, neighbours: Neighbours) -> int:
+        """Return H_i."""
+        if self.local_steps == "equal":
+            return self.inner_steps
+        slack = min(_SPEED_NOISE, self.round_budget) if self.local_steps == "by_time" else 1.0
+        return steps_by_speed(self.inner_steps, worker, news.recent(round_), slack)
+
+    async def _train(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
         """Do the inner steps, and note how long one took."""
-        members = round_.members.workers
-        rows = news.known(members, since=round_.index - len(members))
-        steps = self.inner_steps
-        if self.local_steps == "by_speed":
-            steps = steps_by_speed(steps, ctx.worker, rows)
-        elif self.local_steps == "by_time":
-            steps = self._round_time.steps(ctx.worker, rows, peers, round_.index)
+        steps = self._steps(ctx.worker, round_, news, neighbours)
         begun = ctx.now()
         await ctx.train(steps)
         step_s = (ctx.now() - begun) / steps
@@ -199,62 +229,14 @@ class GASLoC(OuterMethod):
         if self.local_steps != "equal":
             ctx.record("local_steps", steps)
         mine = news.row(ctx.worker)
-        if ctx.worker in rows:
+        if ctx.worker in news.recent(round_):
             step_s = (step_s + mine.step_s) / 2
         news.note(ctx.worker, mine._replace(round_index=round_.index, step_s=step_s))
 
     async def _mix(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
         """Replace the parameters by their mean with the neighbours', and exchange news."""
-        values = ctx.replica.parameters
         present = ctx.refresh_members(round_).members
         neighbours = [(peer, weight) for peer, weight in neighbours if peer in present]
-        if self.local_steps == "by_time":
-            await self._mix_when_ready(ctx, round_, news, values, neighbours)
-        else:
-            peers = [peer for peer, _ in neighbours]
-            news.send(ctx, round_, "news", peers)
-            held = await mix_neighbours(ctx, round_, "mix", values, neighbours)
-            await news.take(ctx, round_, "news", held)
-        ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
-
-    async def _mix_when_ready(
-        self, ctx: Context, round_: Round, news: News, values: Tensor, neighbours: Neighbours
-    ) -> None:
-        """Mix in place over edges that begin when both ends have trained.
-
-        So an edge's time depends on the links alone. Workers with slow links rest in most rounds;
-        see `RoundTime.rounds_to_rest`.
-        """
-        view = await ctx.compute(PeerView, ctx, "mix", values)
-        received: dict[int, Tensor] = {}
-        async with ctx.task_group() as tasks:
-            edges = {
-                peer: tasks.start(self._meet(ctx, round_, news, view, peer))
-                for peer, _ in neighbours
-            }
-            for peer, edge in edges.items():
-                theirs = await edge
-                if theirs is not None:
-                    received[peer] = theirs
-        await ctx.compute(add_differences_, values, received, neighbours)
-        members = round_.members.workers
-        rows = news.known(members, since=round_.index - len(members))
-        pause = self._round_time.rounds_to_rest(ctx.worker, rows, tuple(received))
-        if pause:
-            mine = news.row(ctx.worker)
-            news.note(ctx.worker, mine._replace(next_mix=round_.index + 1 + pause))
-
-    async def _meet(
-        self, ctx: Context, round_: Round, news: News, view: PeerView, peer: int
-    ) -> Tensor | None:
-        """Return a peer's vector; None if either end rests in this round, or the edge failed."""
-        if not await news.swap(ctx, round_, "news", peer):
-            return None
-        if any(news.row(worker).next_mix > round_.index for worker in (ctx.worker, peer)):
-            ctx.record("rests", 1.0)
-            return None
-        begun = ctx.now()
-        theirs = await swap(ctx, round_.tag("mix"), view, peer)
-        if theirs is not None:
-            news.note_exchange(ctx.worker, peer, ctx.now() - begun)
-        return theirs
+        news.send(ctx, round_, "news", [peer for peer, _ in neighbours])
+        held = await mix_neighbours(ctx, round_, "mix", ctx.replica.parameters, neighbours)
+        await news.take(ctx, round_, "news", held)

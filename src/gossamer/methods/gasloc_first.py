@@ -1,6 +1,7 @@
 """The first release's `gasloc`, for its variants that `gasloc_accelerated` does not have.
 
 Best for    continuing that release's runs and recipes. For new runs take gasloc.
+            `BlockingGASLoC`, which does its steps and mixes, also replays tapes up to 0.3.0.
 
 Source:     none as a whole. Form A is `gasloc_accelerated`; form B and the rules for the number of
             local steps were reconstructions, and are not in the paper (arXiv:2606.11081).
@@ -13,7 +14,7 @@ Update      u_t     = x_t + eta g_t                     g_t: progress of H_i inn
 Symbols     as in gasloc_accelerated; state.previous is u (form A) or m (form B)
 
 Departures  "auto" in form B is the best pair for Nesterov's method on a quadratic. "by_time"
-            chooses steps and pauses as today's gasloc does with round_budget = 1.
+            chooses steps and pauses by `migrations.round_time`, with a budget of 1.
 
 Reduces to  gasloc_accelerated      form A with equal local steps
             diloco                  form B, complete graph: lr = eta, mu = gamma
@@ -30,13 +31,16 @@ from typing import ClassVar, Literal
 
 import torch
 from pydantic import Field, model_validator
+from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.neighbours import mix_buffers
+from gossamer.comm.neighbours import add_differences_, mix_buffers, swap
 from gossamer.comm.news import News
-from gossamer.methods.base import state_of
+from gossamer.comm.shown import PeerView
+from gossamer.methods.base import Method, state_of
 from gossamer.methods.gasloc import GASLoC, Neighbours
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC, AcceleratedGASLoCState
+from gossamer.migrations.round_time import RoundTime, exchange_seconds
 from gossamer.mixing.consensus import (
     HeavyBallGossip,
     MixedMomentumGossip,
@@ -95,7 +99,9 @@ class FirstGASLoC(AcceleratedGASLoC):
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FirstGASLoCState, state)
         budget = {"round_budget": 1.0} if self.local_steps == "by_time" else {}
-        phases = _Phases(inner_steps=self.inner_steps, local_steps=self.local_steps, **budget)
+        phases = BlockingGASLoC(
+            inner_steps=self.inner_steps, local_steps=self.local_steps, **budget
+        )
         values = ctx.replica.parameters
         async for round_ in ctx.rounds(state):
             members = round_.members.workers
@@ -123,15 +129,85 @@ class FirstGASLoC(AcceleratedGASLoC):
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
 
-class _Phases(GASLoC):
-    """The inner steps and the mix of `gasloc`, without its outer step."""
+def with_blocking_links(method: Method) -> Method:
+    """Return the method that wrote a tape of `method` in the releases up to 0.3.0."""
+    if type(method) is not GASLoC:
+        return method
+    return BlockingGASLoC.model_construct(**dict(method))
+
+
+class BlockingGASLoC(GASLoC):
+    """GASLoC in which both ends of a slow link take fewer steps, and wait for it."""
 
     async def train(
         self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours
     ) -> None:
-        await self._train(ctx, round_, News(news, ctx.num_workers), [p for p, _ in neighbours])
+        """Do a round's inner steps alone, for `gasloc_first`."""
+        await self._train(ctx, round_, News(news, ctx.num_workers), neighbours)
 
     async def mix(
         self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours
     ) -> None:
-        await self._mix(ctx, round_, News(news, ctx.num_workers), neighbours)
+        """Do a round's mix alone, for `gasloc_first`."""
+        known = News(news, ctx.num_workers)
+        await self._mix(ctx, round_, known, neighbours)
+        ctx.record("reached", known.num_reached(round_.members.workers, round_.index))
+
+    @property
+    def _round_time(self) -> RoundTime:
+        return RoundTime(self.inner_steps, self.round_budget)
+
+    def _timed_mix(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
+        return None
+
+    def _steps(self, worker: int, round_: Round, news: News, neighbours: Neighbours) -> int:
+        if self.local_steps != "by_time":
+            return super()._steps(worker, round_, news, neighbours)
+        peers = [peer for peer, _ in neighbours]
+        return self._round_time.steps(worker, news.recent(round_), peers, round_.index)
+
+    async def _mix(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
+        """Mix in place over edges that begin when both ends have trained.
+
+        So an edge's time depends on the links alone. Workers with slow links rest in most rounds;
+        see `RoundTime.rounds_to_rest`.
+        """
+        if self.local_steps != "by_time":
+            await super()._mix(ctx, round_, news, neighbours)
+            return
+        values = ctx.replica.parameters
+        present = ctx.refresh_members(round_).members
+        neighbours = [(peer, weight) for peer, weight in neighbours if peer in present]
+        view = await ctx.compute(PeerView, ctx, "mix", values)
+        received: dict[int, Tensor] = {}
+        async with ctx.task_group() as tasks:
+            edges = {
+                peer: tasks.start(self._meet(ctx, round_, news, view, peer))
+                for peer, _ in neighbours
+            }
+            for peer, edge in edges.items():
+                theirs = await edge
+                if theirs is not None:
+                    received[peer] = theirs
+        await ctx.compute(add_differences_, values, received, neighbours)
+        pause = self._round_time.rounds_to_rest(ctx.worker, news.recent(round_), tuple(received))
+        if pause:
+            mine = news.row(ctx.worker)
+            news.note(ctx.worker, mine._replace(next_mix=round_.index + 1 + pause))
+
+    async def _meet(
+        self, ctx: Context, round_: Round, news: News, view: PeerView, peer: int
+    ) -> Tensor | None:
+        """Return a peer's vector; None if either end rests in this round, or the edge failed."""
+        if not await news.swap(ctx, round_, "news", peer):
+            return None
+        if any(news.row(worker).next_mix > round_.index for worker in (ctx.worker, peer)):
+            ctx.record("rests", 1.0)
+            return None
+        begun = ctx.now()
+        theirs = await swap(ctx, round_.tag("mix"), view, peer)
+        if theirs is not None:
+            mine, took_s = news.row(ctx.worker), ctx.now() - begun
+            seconds = exchange_seconds(mine.exchange_s, news.row(peer).exchange_s, took_s)
+            news.note(ctx.worker, mine._replace(exchange_s=seconds))
+        return theirs

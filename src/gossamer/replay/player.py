@@ -17,6 +17,7 @@ from gossamer.comm.state import below, settle
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
+from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.tapes import Reader, TapedPart
@@ -261,6 +262,8 @@ class Player:
     async def _start(self) -> None:
         """Load the state that the process started from, and start the method."""
         method = self._job.method
+        if not self.part.about.get("overlaps_slow_links"):
+            method = with_blocking_links(method)
         state = await self._first_state()
         self.state = state
         if self.is_worker:

@@ -477,6 +477,7 @@ class Process(Participant):
             "norms_by_blocks": Engine.norms_by_blocks,
             "compares_buffers": True,
             "bounds_predictions": ctx.bounds_predictions,
+            "overlaps_slow_links": True,
         }
         return self._tape.part({**entry, **about, **ways})
 

@@ -1,0 +1,261 @@
+"""Gossip in which no worker waits for a straggler's link: the exchanges of GASLoC's "by_time".
+
+At the start of a round the two ends of each edge swap a `LinkReport`, and so decide alike whether
+the edge is *slow*. A normal edge exchanges the whole vectors after training. A slow one exchanges,
+during training, a slice of the parameters x from which the round started. The straggler sizes its
+slices to fit into that time, gives each peer another one, and continues in the next round where
+they ended. After their outer steps both ends add `w (x_peer - x_own)`, which conserves the sum.
+
+Every exchange is timed, so a link that slows down or recovers is noticed within a round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossamer.comm.context import Context, Round
+from gossamer.comm.neighbours import add_differences_, swap
+from gossamer.comm.news import News, Row
+from gossamer.comm.shown import PeerView
+from gossamer.comm.tasks import TaskGroup
+from gossamer.comm.traffic import CONTROL
+from gossamer.training.layout import gather, scatter
+
+SLOW_RATIO = 2.5  # to the best link; equal links differ by up to 2 where exchanges share them
+SHARE_MIN = 1 / 8  # of the vector in a round, even if peers must wait: with less, replicas drift
+_FILL = 0.9  # of the time that slices have, as measured times vary
+
+
+class LinkReport(NamedTuple):
+    """What a worker tells a peer at the start of a round. Times are 0 where not known.
+
+    Args:
+        link_s: seconds in which its link exchanges one whole vector.
+        best_link_s: the same for the best link that it has news of.
+        training_s: seconds in which the fastest worker that it has news of does H steps.
+        num_peers: in this round.
+        start, share: the slice that it proposes if the edge is slow, in fractions of the vector.
+    """
+
+    link_s: float
+    best_link_s: float
+    training_s: float
+    num_peers: float
+    start: float
+    share: float
+
+    @property
+    def blocking_s(self) -> float:
+        """Return the seconds that its link needs to exchange whole vectors with all its peers."""
+        return self.num_peers * self.link_s
+
+
+def is_slow(ends: Sequence[LinkReport], budget: float) -> bool:
+    """Return whether an edge is far slower than the best links, and exceeds the round's budget.
+
+    Args:
+        budget: duration that a round may have, as a multiple of its training.
+    """
+    at_best_s = max(end.num_peers for end in ends) * _least(end.best_link_s for end in ends)
+    allowed_s = (budget - 1) * _least(end.training_s for end in ends)
+    return max(end.blocking_s for end in ends) > max(SLOW_RATIO * at_best_s, allowed_s)
+
+
+def slices_of(start: float, share: float, size: int) -> list[slice]:
+    """Return a share of a vector from the fraction `start` on, wrapping around; never empty."""
+    first = math.floor(start * size)
+    length = min(size, max(1, math.floor((start + share) * size) - first))
+    first %= size
+    rest = first + length - size
+    return [slice(first, size), slice(0, rest)] if rest > 0 else [slice(first, first + length)]
+
+
+class TimedSwap(NamedTuple):
+    """An exchange of a share of the vector, with a peer whose link is known to take `peer_s`."""
+
+    begun_s: float
+    ended_s: float
+    share: float
+    peer_s: float
+
+
+def link_seconds(before_s: float, swaps: Sequence[TimedSwap]) -> float:
+    """Return the seconds in which a worker's link exchanges a vector, after a round's swaps.
+
+    Each swap, and each group that shared the link, gives an upper bound. Where all peers are known
+    to be much slower, that says nothing against the estimate `before_s`.
+    """
+    if not swaps:
+        return before_s
+    ordered = sorted(swaps, key=lambda s: (s.ended_s - s.begun_s) / s.share)
+    bound_s = min(
+        (max(s.ended_s for s in group) - min(s.begun_s for s in group))
+        / sum(s.share for s in group)
+        for group in (ordered[: k + 1] for k in range(len(ordered)))
+    )
+    if before_s and all(s.peer_s > SLOW_RATIO * before_s for s in swaps):
+        return min(before_s, bound_s)
+    return bound_s
+
+
+class _Edge(NamedTuple):
+    peer_s: float
+    slices: list[slice] | None  # None: the edge is not slow
+    is_own: bool  # this worker's link is the bottleneck
+
+
+class TimedMix:
+    """One worker's exchanges in a round: `begin`, train, `mix`, the outer step, `add_slices`.
+
+    Args:
+        neighbours: (peer, W_ij), sorted by peer.
+        inner_steps: H.
+        budget: see `is_slow`.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        round_: Round,
+        news: News,
+        neighbours: Sequence[tuple[int, float]],
+        *,
+        inner_steps: int,
+        budget: float,
+    ) -> None:
+        self._ctx = ctx
+        self._round = round_
+        self._news = news
+        self._neighbours = neighbours
+        self._inner_steps = inner_steps
+        self._budget = budget
+        self._edges: dict[int, asyncio.Task[_Edge | None]] = {}
+        self._swaps: list[TimedSwap] = []
+        self._differences: dict[int, tuple[list[slice], Tensor, float]] = {}  # with their weights
+
+    def begin(self, tasks: TaskGroup, point: Tensor, start: float) -> float:
+        """Start the slow edges' exchanges, and return the next round's `start`.
+
+        Args:
+            point: x; not written to until `tasks` has ended.
+            start: of this worker's slices, as a fraction of the vector.
+        """
+        ctx, count = self._ctx, len(self._neighbours)
+        if not count:
+            return start
+        report = self._report(self._news.recent(self._round), start)
+        # At random: on a fixed graph every value has to cross every edge in time.
+        turns = torch.randperm(count, generator=ctx.rng("slices"), device="cpu").tolist()
+        for (peer, _), turn in zip(self._neighbours, turns, strict=True):
+            mine = report._replace(start=start + turn * report.share)
+            self._edges[peer] = tasks.start(self._agree(peer, mine))
+            tasks.start(self._swap_slices(peer, point))
+        return (start + count * report.share) % 1
+
+    async def mix(self) -> None:
+        """Mix the parameters in place over the normal edges; the others' weights stay at home."""
+        ctx, values = self._ctx, self._ctx.replica.parameters
+        present = ctx.refresh_members(self._round).members
+        view = await ctx.compute(PeerView, ctx, "mix", values)
+        async with ctx.task_group() as tasks:
+            swaps = {p: tasks.start(self._swap_whole(p, view)) for p in self._edges if p in present}
+        received = {p: theirs for p, done in swaps.items() if (theirs := done.result()) is not None}
+        await ctx.compute(add_differences_, values, received, self._neighbours)
+
+    async def add_slices(self, gain: float) -> None:
+        """Add the slow edges' differences to the parameters, and note the link's speed.
+
+        Args:
+            gain: bound on the eigenvalues of the slow edges' Laplacian; a lone edge has half of it
+                as its weight.
+        """
+        ctx = self._ctx
+        for _, (slices, difference, weight) in sorted(self._differences.items()):
+            await ctx.compute(_add_, ctx.replica.parameters, slices, difference, gain * weight)
+        ctx.record("slow_edges", len(self._differences))
+        mine = self._news.row(ctx.worker)
+        link_s = link_seconds(mine.exchange_s, self._swaps)
+        self._news.note(ctx.worker, mine._replace(exchange_s=link_s))
+
+    def _report(self, rows: Mapping[int, Row], start: float) -> LinkReport:
+        link_s = self._news.row(self._ctx.worker).exchange_s
+        best_s = _least([link_s, *(row.exchange_s for row in rows.values())])
+        training_s = self._inner_steps * _least(row.step_s for row in rows.values())
+        # Slices may also use the time of the healthy workers' own exchange.
+        free_s = training_s + (best_s if link_s > SLOW_RATIO * best_s else 0.0)
+        share = min(1.0, max(SHARE_MIN, _FILL * free_s / link_s)) if link_s else 1.0
+        count = len(self._neighbours)
+        return LinkReport(link_s, best_s, training_s, count, start, share / count)
+
+    async def _agree(self, peer: int, mine: LinkReport) -> _Edge | None:
+        """Return what an edge exchanges in this round; None if it has failed."""
+        numbers = await self._swap_numbers("link", peer, mine)
+        if numbers is None:
+            return None
+        theirs = LinkReport(*numbers)
+        is_own = (mine.blocking_s, self._ctx.worker) > (theirs.blocking_s, peer)
+        if not is_slow((mine, theirs), self._budget):
+            return _Edge(theirs.link_s, None, is_own)
+        slower = mine if is_own else theirs
+        slices = slices_of(slower.start, slower.share, self._ctx.replica.parameters.numel())
+        return _Edge(theirs.link_s, slices, is_own)
+
+    async def _swap_whole(self, peer: int, view: PeerView) -> Tensor | None:
+        edge = await self._edges[peer]
+        # The news goes first, so that the time of the swap has no wait for the peer's training.
+        if edge is None or not await self._news.swap(self._ctx, self._round, "news", peer):
+            return None
+        return None if edge.slices else await self._swap_timed(peer, edge, view)
+
+    async def _swap_slices(self, peer: int, point: Tensor) -> None:
+        ctx, edge = self._ctx, await self._edges[peer]
+        if edge is None or edge.slices is None:
+            return
+        mine = await ctx.compute(gather, point, edge.slices)
+        theirs = await self._swap_timed(peer, edge, await ctx.compute(PeerView, ctx, "mix", mine))
+        if theirs is None:
+            return
+        degree = await self._slow_degree()
+        if (of_peer := await self._swap_numbers("degree", peer, [degree])) is not None:
+            await ctx.compute(torch.sub, theirs, mine, out=theirs)
+            # With weights of 1 / (d_i + d_j) a Laplacian has no eigenvalue above 1.
+            self._differences[peer] = edge.slices, theirs, 1 / (degree + max(1.0, of_peer[0]))
+
+    async def _slow_degree(self) -> int:
+        """Return the most slow edges that a value can be on; own slices do not overlap."""
+        edges = [await edge for edge in self._edges.values()]
+        own = [edge.is_own for edge in edges if edge is not None and edge.slices]
+        return own.count(False) + any(own)
+
+    async def _swap_timed(self, peer: int, edge: _Edge, view: PeerView) -> Tensor | None:
+        ctx = self._ctx
+        begun_s = ctx.now()
+        theirs = await swap(ctx, self._round.tag("mix"), view, peer)
+        if theirs is not None:
+            share = theirs.numel() / ctx.replica.parameters.numel()
+            self._swaps.append(TimedSwap(begun_s, ctx.now(), share, edge.peer_s))
+        return theirs
+
+    async def _swap_numbers(
+        self, kind: str, peer: int, numbers: Sequence[float]
+    ) -> list[float] | None:
+        values = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        mine = PeerView(self._ctx, kind, values, traffic=CONTROL, is_bounded=False)
+        theirs = await swap(self._ctx, self._round.tag(kind), mine, peer)
+        return None if theirs is None else theirs.tolist()
+
+
+def _add_(values: Tensor, slices: Sequence[slice], difference: Tensor, weight: float) -> None:
+    if not values.is_meta:
+        scatter(values, slices, gather(values, slices).add_(difference, alpha=weight))
+
+
+def _least(times: Iterable[float]) -> float:
+    """Return the least of the times that are known; 0 if none is."""
+    return min((seconds for seconds in times if seconds > 0), default=0.0)
