@@ -12,7 +12,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.settings import CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import DEADLINE_S, SharedSettings
-from gossamer.methods.auto_outer import is_auto, outer_note
+from gossamer.methods.auto_outer import outer_note
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values
 from gossamer.utils.files import digest_of_files
 from gossamer.utils.shell import print_note
@@ -92,8 +92,7 @@ def coordinator_of(
     """
     cluster = recipe.cluster
     stored = None if begin_again else _stored_method(store)
-    if is_auto(recipe.method):
-        method = with_outer_values(recipe, stored).method
+    if (method := with_outer_values(recipe, stored).method) is not recipe.method:
         configuration = {**configuration, "method": method.identity()}
     is_new = stored is None and run_id is None
     if is_new and (note := outer_note(recipe.method, recipe.train.workers, recipe.train.rounds)):

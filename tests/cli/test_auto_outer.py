@@ -70,7 +70,9 @@ def test_a_program_that_resumes_with_more_rounds_keeps_its_values(tmp_path: Path
     assert not torch.equal(resumed, simulate(AUTO, 20).parameters)
 
 
-@pytest.mark.parametrize(("outer", "values"), [("auto", AUTO.outer_for(2, 4)), ("fixed", (0.7, 0.9))])
+@pytest.mark.parametrize(
+    ("outer", "values"), [("auto", AUTO.outer_for(2, 4)), ("fixed", (0.7, 0.9))]
+)
 def test_a_recipe_that_resumes_keeps_its_values(
     gossamer: Callable[..., Outcome], recipe: Path, outer: str, values: tuple[float, float]
 ) -> None:

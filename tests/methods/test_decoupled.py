@@ -86,7 +86,7 @@ def test_each_fragment_is_due_once_in_a_cycle(period: int, data: st.DataObject) 
 @pytest.mark.parametrize("quorum", [4, 1])
 def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
     """They are reset on receipt, tau steps after the merge; the tau steps are discarded."""
-    method = DecoupledDiLoCo(inner_steps=24, quorum=quorum)
+    method = DecoupledDiLoCo(inner_steps=24, quorum=quorum, due_steps=2)
     result = timed(method, rounds=10, timing=Timing(step_time=1.0))
     # The first merge of fragments 0..3 is after 24, 6, 12 and 18 steps; all later ones after 22.
     merges = result.summary["records"]["merged_steps"]["count"]

@@ -21,6 +21,7 @@ from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.revocations import read_editions
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.tasks.causal_lm import CausalLMSettings
@@ -153,6 +154,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path) -> None:
             text=True,
         )
     assert f"from step 12 with the average {average!r}" in printed
+    assert settings_in(run / "worker-000").configuration["method"]["due_steps"] == 2
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 

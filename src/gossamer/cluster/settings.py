@@ -14,6 +14,7 @@ from gossamer.errors import ConfigError
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
+from gossamer.migrations.defaults import former_defaults_in
 from gossamer.outer.rule import outer_values_in
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
@@ -125,6 +126,12 @@ class CoordinatorSettings(FoundingSettings):
         """Return the run's outer values, which processes with `outer = "auto"` adopt."""
         method = self.configuration.get("method")
         return outer_values_in(method) if isinstance(method, dict) else None
+
+    @property
+    def former_defaults(self) -> dict[str, int]:
+        """Return the method's settings that were once defaults, for processes that set none."""
+        method = self.configuration.get("method")
+        return former_defaults_in(method) if isinstance(method, dict) else {}
 
     def plan(self) -> RunSpec:
         """Return the run's size and settings, for the membership. Raises `ConfigError`."""

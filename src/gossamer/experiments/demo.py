@@ -45,8 +45,6 @@ def demo_runs(
             changes.append("run.batched=true")
         if label == "decoupled_diloco":  # as in its paper: a single syncer's link would be too slow
             written += f":syncers={base.train.workers},syncers_divide=learners"
-            # In the paper's two steps the embedding does not arrive from the other sites.
-            written += f",due_steps={base.method.inner_steps // 5}"
         runs.append(ComparedRun(label, label, written, tuple(changes)))
     return runs
 

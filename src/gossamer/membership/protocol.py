@@ -420,6 +420,7 @@ class Status(Message):
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
+    former_defaults: dict[str, int] = Field(default_factory=dict)  # see `migrations.defaults`
 
 
 class Announcement(Message):

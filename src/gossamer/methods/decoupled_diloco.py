@@ -16,14 +16,18 @@ Update      learner, each step:   theta <- InnerOpt(theta);  report t, tokens to
 Symbols     paper    here                  unit / shape     default  where the default comes from
             P        fragments             -                24       the paper; at most H, tensors
             H        inner_steps           steps            100      the paper: 24
-            tau      due_steps             steps            2        the paper
+            tau      due_steps             steps            measured the paper: 2
             K        quorum                learners         1        the paper, with grace
             gamma    grace                 share of slack   0.9      not published; below 1
             a        blend                 -                0        the paper: plain overwrite
             lr, mu   outer_learning_rate   -                0.7 0.9  not published; DiLoCo's
             c        steps, tokens         [P]              -        since theta_p last received
 
-Departures  Where K = M learners wait for the update when it is due (`waits`): the synchronous
+Departures  The above is the rule where `due_steps` is set. Left out, a merge waits for every
+            learner but stragglers, several merges are under way at once, and an update is applied
+            when it comes (`gossamer.comm.syncers.overlap`). The steps since the pull are then
+            kept, theta_p <- Theta_p + (theta_p - theta_p as pulled), and are in the next merge.
+            Where K = M learners wait for the update when it is due (`waits`): the synchronous
             comparison, whose utilisation the paper gives below 100 %. With smaller K, "reported for
             step t" means a report that is newer than the last one counted, as a slower learner
             would else be behind for ever. With a codec between learners and syncers Delta is taken
@@ -48,7 +52,8 @@ Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a rep
             by the syncers to each learner and cycle: P values, encoded, and 9 bytes a pull
             among S syncers that divide M learners, in each cycle: (M - M/S + S - 1) P values
             extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v);
-            2 P / S where S syncer processes divide the fragments
+            2 P / S where S syncer processes divide the fragments; without `due_steps` also the
+            fragments that are under way: a learner its own, a syncer the answers
 
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
@@ -93,7 +98,7 @@ from gossamer.comm.syncers.shards import (
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.comm.syncers.token_budget import SharedRounds
-from gossamer.errors import ConfigError, Interrupted
+from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
@@ -128,10 +133,11 @@ class DecoupledDiLoCo(OuterMethod):
         'layers; "strided": every P-th layer',
     )
     due_steps: int | None = Field(
-        2,
+        None,
         ge=0,
         description="tau, inner steps from the moment a syncer reads a part to the moment the "
-        "learners apply the merged one (paper: 2)",
+        "learners apply the merged one, which overwrites those steps (paper: 2); left out: as many "
+        "as the transfers take, and the steps are kept; 2 if learners wait or `grace` is changed",
     )
     quorum: int = Field(1, ge=1, description="K, smallest number of learners in a merge (paper: 1)")
     grace: float = Field(
@@ -265,26 +271,25 @@ class DecoupledDiLoCo(OuterMethod):
             copy = await ctx.compute(ctx.replica.parameters.clone)
         learner = _Learner(self, ctx, state_of(LearnerState, state), copy)
         kept = "lost"  # what becomes of tokens that no merge has had
-        is_saved = False
+        is_in_round = False  # at a boundary a learner is saved, and may resume with its work
         if not learner.ctx.continues:
             await (
                 learner.fragments.receive()
             )  # updates may have been merged during the state transfer
         try:
             async for round_ in ctx.rounds(learner.state):
+                is_in_round = True
                 async with ctx.task_group() as tasks:
                     serving = tasks.start(learner.fragments.serve())
                     await learner.train(round_.index)
                     async with learner.fragments.lock:  # an answer that was begun is sent
                         serving.cancel()
                 learner.fragments.unmerged.end_round(round_.index)
+                is_in_round = False
             learner.check_result()
             kept = "pending"  # they reach the final model, which is the learners' mean
-        except Interrupted:
-            is_saved = True
-            raise
         finally:
-            if kept == "lost" and not is_saved:
+            if is_in_round:
                 learner.fragments.discard_unmerged()
             ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
 
@@ -391,6 +396,7 @@ class DecoupledDiLoCo(OuterMethod):
             delta,
             learning_rate=self.outer_learning_rate,
             momentum=self.outer_momentum,
+            portable=self.syncers_divide == "learners",
         )
 
 

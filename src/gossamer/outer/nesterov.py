@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import as_one_call
 
@@ -21,6 +22,7 @@ def nesterov_step_(
     momentum: float,
     copy_to: Tensor | None = None,
     frozen: Sequence[slice] = (),
+    portable: bool = False,
 ) -> None:
     """Do one outer step in place: `v <- mu v + Delta; z <- z - lr (Delta + mu v)`.
 
@@ -33,19 +35,25 @@ def nesterov_step_(
         copy_to: [P], receives the new z too, while it is in the cache.
         frozen: slices that this worker does not train now. Those that no worker has changed lose
             their velocity, and stay where they are.
+        portable: give the same bits on every CPU, for copies that are compared by checksums.
     """
     if point.is_meta:  # nothing to compute, and torch works out shapes at length
         return
     for piece in frozen:
         if float(torch.linalg.vector_norm(delta[piece])) == 0:
             velocity[piece].zero_()
+    add_ = fused_add_ if portable else _add_
     copies = () if copy_to is None else (copy_to,)
     for z, v, d, *others in blocks_of(point, velocity, delta, *copies):
         v.mul_(momentum).add_(d)
-        z.add_(d, alpha=-learning_rate)
-        z.add_(v, alpha=-learning_rate * momentum)
+        add_(z, d, -learning_rate)
+        add_(z, v, -learning_rate * momentum)
         for other in others:
             other.copy_(z)
+
+
+def _add_(values: Tensor, other: Tensor, alpha: float) -> None:
+    values.add_(other, alpha=alpha)
 
 
 def nesterov_step_on_(
@@ -57,6 +65,7 @@ def nesterov_step_on_(
     learning_rate: float,
     momentum: float,
     frozen: Sequence[slice] = (),
+    portable: bool = False,
 ) -> None:
     """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
     if point.is_meta:
@@ -75,4 +84,5 @@ def nesterov_step_on_(
             learning_rate=learning_rate,
             momentum=momentum,
             frozen=inside,
+            portable=portable,
         )

@@ -24,6 +24,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
+from gossamer.migrations.defaults import with_former_defaults
 from gossamer.migrations.notices import tell
 from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
 from gossamer.outer.rule import outer_values_in
@@ -378,12 +379,14 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
     """Return `recipe` with values in place of `outer = "auto"`.
 
     Args:
-        stored: the method's settings in the run that is continued, whose values are kept.
+        stored: the method's settings in the run that is continued, whose values are kept,
+            as are its former defaults.
     """
     kept = outer_values_in(stored or {})
     method = resolve_outer(recipe.method, recipe.train.workers, recipe.train.rounds, kept)
     if kept and method is not recipe.method:
         tell(f'outer = "auto" keeps the values that the run began with: {kept}')
+    method = with_former_defaults(method, stored)
     return recipe.model_copy(update={"method": method})
 
 

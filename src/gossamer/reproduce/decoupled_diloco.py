@@ -7,7 +7,7 @@ from gossamer.reproduce.race import Entrant
 from gossamer.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 
-_DECOUPLED = Contender("Decoupled DiLoCo", "decoupled_diloco", OUTER)
+_DECOUPLED = Contender("Decoupled DiLoCo", "decoupled_diloco:due_steps=2", OUTER)
 _EIGHT = PaperSetting(8, 30)
 _EQUAL = (DILOCO, _DECOUPLED, ALONE)
 _DATA_PARALLEL = Contender("data parallel", "local_sgd", is_alone=True, has_all_batches=True)
@@ -39,8 +39,8 @@ _VARIANTS = (
 )
 
 _MERGES = (
-    Contender("mean", "decoupled_diloco:merge=average", OUTER),
-    Contender("RDA", "decoupled_diloco", OUTER),
+    Contender("mean", "decoupled_diloco:due_steps=2,merge=average", OUTER),
+    Contender("RDA", "decoupled_diloco:due_steps=2", OUTER),
 )
 _SIXTEEN = PaperSetting(16, 30, changes=("train.batch_size=1",))  # as many tokens as with eight
 

@@ -106,7 +106,7 @@ def _run(cell: Cell, workers: int, chaos: Chaos) -> SimulationResult:
     method: Method = DataParallel(inner_steps=_CYCLE)
     syncer_links: tuple[WorkerLink, ...] = ()
     if workers > 1:
-        method = DecoupledDiLoCo(inner_steps=_CYCLE, codec="int4", codec_down="bf16")
+        method = DecoupledDiLoCo(inner_steps=_CYCLE, due_steps=2, codec="int4", codec_down="bf16")
         syncer_links = (WorkerLink(worker=workers, bandwidth="1Tbit/s"),)
     return simulate(
         method=method,

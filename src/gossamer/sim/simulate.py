@@ -19,8 +19,9 @@ from gossamer.measure.replicas import average, is_measured_first, measure_replic
 from gossamer.measure.settings import Measure
 from gossamer.membership.records import CHECKPOINTS_KEPT
 from gossamer.membership.settings import FoundingSettings
-from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
+from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
+from gossamer.migrations.defaults import with_former_defaults
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.sim.checkpoint import load_checkpoint, saved_method
@@ -163,7 +164,8 @@ def _overridden(training: Training, workers: int | None, rounds: int | None) -> 
 
 def method_of_run(method: Method, training: Training, resume: Path | str | None) -> Method:
     """Return the method with values in place of `outer = "auto"`; a resumed run keeps its own."""
-    stored = saved_method(Path(resume)) if resume is not None and is_auto(method) else {}
+    stored = saved_method(Path(resume)) if resume is not None else {}
+    method = with_former_defaults(method, stored)
     return resolve_outer(method, training.workers, training.rounds, outer_values_in(stored))
 
 

@@ -13,6 +13,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -43,6 +44,7 @@ from gossamer.membership.records import Offer
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
+from gossamer.migrations.defaults import with_former_defaults
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
@@ -331,6 +333,9 @@ class Process(Participant):
         link = self._link
         self.run_id = status.run_id
         self.job = with_outer_of_run(self._given_job, status)
+        method = with_former_defaults(self.job.method, status.former_defaults)
+        if method is not self.job.method:
+            self.job = replace(self.job, method=method)  # type: ignore[type-var]  # a dataclass
         self._take_peer_id(status)
         parameters = self._replica.parameters
         self._transport = GrpcTransport(

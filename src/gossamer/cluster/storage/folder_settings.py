@@ -12,6 +12,7 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import METRICS
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
+from gossamer.migrations.defaults import former_defaults_in
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import SYNCER_GLOB, WORKER_GLOB
 
@@ -108,4 +109,8 @@ def _earlier_run(
 def _fixed(configuration: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that cannot change when a run is resumed."""
     train = {k: v for k, v in configuration["train"].items() if k not in ("rounds", "workers")}
-    return {name: configuration[name] for name in ("seed", "method", "task")} | {"train": train}
+    method = configuration["method"] | dict.fromkeys(former_defaults_in(configuration["method"]))
+    return {name: configuration[name] for name in ("seed", "task")} | {
+        "train": train,
+        "method": method,
+    }

@@ -98,6 +98,7 @@ class Mail(Protocol):
     ) -> None:
         """Send a letter; see `Letter`, `Outgoing` and `traffic_of`."""
         tag = Tag(kind, 0, step=step, part=part)
+        note = tuple(note)  # without the names of its numbers, as it is received and traced
         self.dispatch_letter(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact), note))
 
     @abstractmethod

@@ -121,12 +121,15 @@ class OverlappedPulls(Reports):
         while True:
             await self._meanwhile()  # also where one merge follows the other without a wait
             self._advance()
-            self._pull_due()
+            if self._reached:
+                self._pull_due()
             waiting = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
             arrived = set(self._ctx.arrived()) if waiting else set()
             for step, p in sorted(waiting):
                 if self._is_complete(self._fragments[p], self._now - step, arrived):
-                    return await self._close(self._fragments[p], step)
+                    pulled = await self._close(self._fragments[p], step)
+                    if pulled.answers or self._reached:  # else all learners have ended
+                        return pulled
             self._news = await self._ctx.mail(self._news)
 
     def _advance(self) -> None:

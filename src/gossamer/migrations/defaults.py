@@ -1,0 +1,28 @@
+"""Defaults of methods that have changed, which a stored run keeps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+from gossamer.migrations.notices import tell
+
+M = TypeVar("M", bound=BaseModel)
+
+_FORMER = {"due_steps": 2}  # of Decoupled DiLoCo until 0.3.0; None since
+
+
+def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int]:
+    """Return those of a stored method's settings that its user may never have written."""
+    return {name: value for name, value in _FORMER.items() if (stored or {}).get(name) == value}
+
+
+def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
+    """Return `method` with the former defaults of the run that it continues, where it sets none."""
+    former = former_defaults_in(stored).items()
+    kept = {name: value for name, value in former if getattr(method, name, value) is None}
+    for name, value in kept.items():
+        tell(f"the run keeps {name} = {value}, with which it began")
+    return method.model_copy(update=kept) if kept else method

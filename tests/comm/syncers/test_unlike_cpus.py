@@ -1,0 +1,34 @@
+"""The outer step of syncers that hold copies gives the same bits on every CPU."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from gossamer.outer.fused import rounded_once
+
+STEP = """
+import torch
+from gossamer.outer.nesterov import nesterov_step_on_
+z, v, d = (torch.arange(3003.0) * 37 % 1009 / 1024).chunk(3)
+nesterov_step_on_(z, v, [slice(0, 1001)], d, learning_rate=0.7, momentum=0.9, portable=True)
+print(z.tolist(), v.tolist())
+"""
+
+
+def test_a_sum_just_below_a_tie_is_rounded_down() -> None:
+    """The product is 2^-24 - 2^-70; in fp64 the sum would be a tie, and go up to the even value."""
+    odd = torch.tensor([1 + 2**-23])
+    assert torch.equal(rounded_once(odd, odd * 2**-24, 1 - 2**-23), odd)
+
+
+@pytest.mark.processes
+def test_a_cpu_without_fma_takes_the_same_step(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(STEP)
+    plain = os.environ | {"ATEN_CPU_CAPABILITY": "default"}
+    printed = subprocess.check_output([sys.executable, "-c", STEP], env=plain, text=True)
+    assert printed.split() == capsys.readouterr().out.split()
