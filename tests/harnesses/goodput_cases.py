@@ -93,7 +93,13 @@ class LoadedLinks:
             workers=workers,
             rounds=self.rounds,
             training=Training(
-                optimizer="sgd", learning_rate=1.0, clip_norm=0, weight_decay=0, tokens=tokens
+                optimizer="sgd",
+                learning_rate=1.0,
+                clip_norm=0,
+                weight_decay=0,
+                tokens=tokens,
+                schedule="constant",
+                warmup_steps=0,
             ),
             network=Network(latency=self.latency_s, workers=links),
             timing=timing,

@@ -166,7 +166,7 @@ def test_a_merge_waits_for_as_many_answers_as_the_quorum() -> None:
 def with_a_far_learner(deadline: str) -> SimulationResult:
     link = WorkerLink(worker=0, latency=2.0)
     far = Network(bandwidth="10Gbit/s", deadline=deadline, workers=(link,))
-    method = DecoupledDiLoCo(inner_steps=24, quorum=4, waits=False)
+    method = DecoupledDiLoCo(inner_steps=24, quorum=4, waits=False, due_steps=2)
     return timed(method, timing=Timing(step_time=1.0), network=far)
 
 

@@ -149,7 +149,7 @@ class OverlappedPulls(Reports):
                 # Slower learners are drawn along, to set the pace when the fastest has gone.
                 self._reached[learner] = max(self._reached[learner] + steps, before - _JITTER_STEPS)
             else:
-                self._reached[learner] = max(1, before)
+                self._reached[learner] = max(self._steps[learner], before)
         self._now = max([before, *self._reached.values()])
         for step in range(before + 1, self._now + 1)[-self._schedule.period :]:
             p = self._schedule.due(step)
