@@ -21,7 +21,8 @@ def ranks_per_batch(model: nn.Module, site_size: int) -> int:
     wrapped = (module for module in model.modules() if hasattr(module, "reshard"))
     of_fsdp = {id(own) for module in wrapped for own in module.parameters()}
     degrees = [_degrees(own, has_fsdp=id(own) in of_fsdp) for own in sharded]
-    data, tensor = map(max, zip((1, 1), *degrees, strict=True))
+    data = max((degree for degree, _ in degrees), default=1)
+    tensor = max((degree for _, degree in degrees), default=1)
     # Experts may be cut over ranks that are data-parallel for all other parameters.
     return max(1, min(tensor, site_size // data))
 
