@@ -111,6 +111,11 @@ class CoordinatorSettings(FoundingSettings):
         pattern=r"^[0-9a-f]{32}$",
         description="run to continue from the checkpoints of its workers, if the store is new",
     )
+    method: Any = Field(
+        default=None,
+        exclude=True,
+        description="the run's `Method`, for advice on bottlenecks; left out: none is given",
+    )
     begin_again: bool = Field(
         default=False,
         description="begin a new run from round 0, even if the store or the workers have another",

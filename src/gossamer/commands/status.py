@@ -74,6 +74,9 @@ def status(
         console.print("", rates.for_terminal(), "")
     syncers = sum(row["role"] == "syncer" for row in answer["workers"])
     name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
+    recent = [event["fields"].get("message") for event in answer["events"]]
+    for line in (line for line in answer["advice"] if line not in recent):
+        console.print(f"warning: {line}", markup=False, highlight=False, soft_wrap=True)
     for event in answer["events"]:
         at = datetime.now() - timedelta(seconds=event["age_s"])
         line = event_line(event["kind"], event["fields"], name=name)

@@ -251,7 +251,8 @@ class ProgramSession(Session):
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._restarts_exhausted |= kind == "given_up"
         if kind == "says":
-            self._view.forward(f"{worker} | {fields['line']}")
+            if not self._repeats_advice(fields["line"]):
+                self._view.forward(f"{worker} | {fields['line']}")
         else:
             super()._on_worker_event(worker, kind, fields)
 

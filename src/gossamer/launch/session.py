@@ -243,7 +243,13 @@ class Session(ABC):
         if kind == "lost":
             self._show_rounds()
 
+    def _repeats_advice(self, line: str) -> bool:
+        """Return whether a worker passes on what the coordinator has said here already."""
+        return any(advice in line for advice in self._coordinator.advice)
+
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
+        if kind == "warning" and self._repeats_advice(fields["message"]):
+            return
         self._record(kind, {"worker": worker, **fields})
         line = _LINES.get(kind)
         if line is not None and not (kind == "started" and fields["restarts"] == 0):

@@ -265,6 +265,25 @@ class Effort(Message):
     round_s: float  # useful time of the round before it
 
 
+class RoundSums(Message):
+    """Sums over the whole rounds of a worker's process; see `runtime.bottlenecks`."""
+
+    rounds: Counter = 0
+    train_s: Seconds = 0.0
+    blocked_s: Seconds = 0.0
+    hidden_s: Seconds = 0.0  # of the training, with a wait for peers behind it
+    discarded_s: float = 0.0
+    sent_bytes: float = 0.0
+    pair_bytes: float = 0.0  # to the peer that got the most in each round
+
+
+class ModelSize(Message):
+    """The number of values that workers exchange, and their bytes without a codec."""
+
+    numel: Annotated[int, Field(gt=0)]
+    num_bytes: Annotated[float, Field(gt=0)]
+
+
 class SiteTime(Message):
     """The time of one site or several, and the part of it whose work reaches the model."""
 
@@ -314,6 +333,8 @@ class Standing(Figures):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
     effort: Effort | None = None  # None: before its first round
+    sums: RoundSums = RoundSums()
+    size: ModelSize | None = None  # of a worker
 
 
 class Report(Standing, FromProcess):
@@ -325,6 +346,7 @@ class Accepted(Message):
 
     revision: Counter
     earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
+    advice: tuple[Text, ...] = ()  # to a report: as in `Status`
 
 
 class ReassignRequest(FromProcess):
@@ -419,6 +441,7 @@ class Status(Message):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
+    advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
     former_defaults: dict[str, int] = Field(default_factory=dict)  # see `migrations.defaults`
 

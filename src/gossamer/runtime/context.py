@@ -323,7 +323,7 @@ class WorkerContext(Outlet, Mail):
 
     def _charge(self, round_index: int, message: Outgoing) -> None:
         weight = self._endpoint.weight(message)
-        self.progress.sent_to.add(message.dst)
+        self.progress.sent_to[message.dst] += weight
         self._ledger.add(round_index, message.tag.kind, self.worker, message.dst, weight)
 
     async def recv(

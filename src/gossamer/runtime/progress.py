@@ -7,6 +7,7 @@ bytes. Bytes do not count during training, as a worker whose training hangs cont
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import Any, Literal
 from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
-from gossamer.membership.protocol import PEERS_SHOWN, Blame
+from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums
 
 
 class Activity:
@@ -23,7 +24,7 @@ class Activity:
 
     Attributes:
         trainings, waits: the numbers of training calls, and of waits for peers, under way.
-        sent_to: workers that it has sent something to in this round.
+        sent_to: the bytes that it has sent to each peer in this round.
         last_sent_to: workers that it sent something to in the previous round.
     """
 
@@ -31,7 +32,7 @@ class Activity:
         self.trainings = self.waits = 0
         self._since_s: float | None = None  # None: it has passed no boundary
         self._hidden_s = self._training_s = self._blocked_s = 0.0
-        self.sent_to: set[int] = set()
+        self.sent_to = Counter[int]()
         self.last_sent_to: tuple[int, ...] = ()
         self._all_hidden_s = 0.0
 
@@ -120,6 +121,24 @@ class Progress(Activity):
         self.blame: Blame | None = None  # in this round
         self._moved = 0
         self._letter_waits = 0
+        self.sums = RoundSums()
+        self._discarded_before_s = self.discarded_s()  # in a resumed simulation
+
+    def end_round(self) -> dict[str, Any] | None:
+        sent = list(self.sent_to.values())
+        times = super().end_round()
+        if times is not None:
+            sums = self.sums
+            self.sums = RoundSums(
+                rounds=sums.rounds + 1,
+                train_s=sums.train_s + times["training_s"] + times["hidden_s"],
+                blocked_s=sums.blocked_s + times["blocked_s"],
+                hidden_s=sums.hidden_s + times["hidden_s"],
+                discarded_s=self.discarded_s() - self._discarded_before_s,
+                sent_bytes=sums.sent_bytes + sum(sent),
+                pair_bytes=sums.pair_bytes + max(sent, default=0),
+            )
+        return times
 
     def train_s(self) -> float:
         """Return the time in which it has trained."""

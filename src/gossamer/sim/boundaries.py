@@ -152,6 +152,7 @@ class Boundaries:
         }
         fields |= {name: sum(values) / len(values) for name, values in sorted(records.items())}
         self._run.emit("round", fields)
+        self._run.warn_of_bottlenecks()
 
     def _measure(self, boundary: Boundary, inner: dict[int, Tensor]) -> None:
         vectors = [self._vectors(boundary, worker) for worker in sorted(boundary.passed_ns)]

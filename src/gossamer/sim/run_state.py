@@ -16,13 +16,14 @@ from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership import persistence as stored
-from gossamer.membership.protocol import SiteTime
+from gossamer.membership.protocol import ModelSize, SiteTime
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
 from gossamer.runtime.advice import MethodAdvice
+from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
@@ -190,6 +191,7 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
+        self._bottlenecks = BottleneckWatch(self.method, self.num_workers)
         self.advice = MethodAdvice(
             self.method, self._advise, self._has_no_faults, knows_faults=True
         )
@@ -323,8 +325,22 @@ class RunState:
         self.listener.on_event(kind, fields)
 
     def _advise(self, message: str) -> None:
-        """Warn of a mistake in the user's method, which may be the cause of other warnings."""
+        """Warn of a bottleneck or a mistake in a method, which may cause other warnings."""
         self.emit("warning", {"message": message, "is_advice": True})
+
+    def warn_of_bottlenecks(self) -> None:
+        """Say what holds the run back, once that is certain."""
+        layout = self.engine.layout
+        numel = max(1, round(layout.numel * self._scale))
+        width = self._bytes_per_value or layout.dtype.itemsize
+        size = ModelSize(numel=numel, num_bytes=numel * width)
+        sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}
+        for line in self._bottlenecks.look(sums, self.network.rates.take, size):
+            self._advise(line)
+
+    def _just_finished(self) -> set[int]:
+        """Return the workers that have done the last round, unless each counts its own rounds."""
+        return set() if self.syncers else self.finished | self.finishing
 
     def report_loss(self, loss: dict[str, Any]) -> None:
         """Report a worker that is gone, as lost unless it was drained or rejoins."""

@@ -30,6 +30,7 @@ from gossamer.cluster.coordinator.admission import (
     read,
     refusal,
 )
+from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.gate import Gate
@@ -139,6 +140,7 @@ class Coordinator:
             self._relaying = Relaying(
                 self._plan, lambda: self.membership.seats, self._gate, self._warn
             )
+        self._adviser = Adviser(settings.method, settings.workers, self._warn)
         self._notes = Notes(self._plan.deadline_s)
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
@@ -257,6 +259,11 @@ class Coordinator:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._store.close()
 
+    @property
+    def advice(self) -> tuple[str, ...]:
+        """Return the lines on the run's bottlenecks so far."""
+        return self._adviser.lines
+
     def status(self) -> Status:
         """Return the status of the run."""
         now = self._clock.now()
@@ -275,6 +282,7 @@ class Coordinator:
             self._commit()
             if self._relaying is not None:
                 self._relaying.tick()
+            self._adviser.look(self.membership.seats)
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
 
@@ -532,8 +540,9 @@ class Coordinator:
         if request.round_started >= 0:  # others join again
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
+        self._adviser.note(request)
         earlier = self.membership.accounts.before(request.worker)
-        return Accepted(revision=self.membership.revision, earlier=earlier)
+        return Accepted(revision=self.membership.revision, earlier=earlier, advice=self.advice)
 
     async def _reassign(self, request: ReassignRequest, context: Any) -> View:
         self._certified(context, request.worker)

@@ -39,7 +39,7 @@ from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
-from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, SiteTime, Standing, Status
+from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, ModelSize, SiteTime, Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
@@ -223,6 +223,9 @@ class WorkerProcess(Process, Worker):
     async def _report(self) -> None:
         """Report at each boundary, as the members of later rounds depend on it, and in between."""
         progress = self.progress
+        layout = self._replica.layout
+        size = ModelSize(numel=layout.numel, num_bytes=layout.numel * layout.dtype.itemsize)
+        advised = set[str]()
         while True:
             await asyncio.sleep(REPORT_PAUSE_S)
             with suppress(TimeoutError):
@@ -262,9 +265,15 @@ class WorkerProcess(Process, Worker):
                 hidden_s=progress.hidden_s(),
                 sent_to=progress.last_sent_to[:PEERS_SHOWN],
                 effort=progress.effort(),
+                sums=progress.sums,
+                size=size,
                 **self._rates.for_report(),
             )
             await self._send(standing)
+            for line in self._client.answer.advice:
+                if line not in advised:
+                    advised.add(line)
+                    self._warn(line)
 
     def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""

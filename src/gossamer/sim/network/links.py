@@ -28,6 +28,7 @@ from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.faults.schedule import FaultPlan, happens
 from gossamer.sim.network.flow import WORK_PER_BYTE, Flow, FlowState
 from gossamer.sim.network.paths import SimPaths
+from gossamer.sim.network.rates import RateMeter
 from gossamer.sim.network.settings import FailureUnit, Network, PairLink, WorkerLink
 from gossamer.sim.network.sharing import max_min_rates
 
@@ -78,6 +79,7 @@ class SimNetwork:
         self._links_change_ns: int | None = -1  # until when `_link_up` holds; None: for ever
         self._link_up: dict[tuple[int, int], bool] = {}
         self._bytes_of_ended = [0] * num_workers  # by peer id
+        self.rates = RateMeter()
         self.bytes_delivered = 0
         """Bytes of all flows that arrived undamaged."""
 
@@ -151,6 +153,7 @@ class SimNetwork:
         path = self._paths[flow.src, flow.dst]
         flow.links = path.links
         self._active[flow] = None
+        self.rates.begin(flow)
         if path.startup_ns and not flow.traffic.goes_first:
             self._on_path.setdefault((flow.src, flow.dst), set()).add(flow)
 
@@ -159,6 +162,7 @@ class SimNetwork:
         if self._on_path:
             self._on_path.get((flow.src, flow.dst), set()).discard(flow)
         moved = flow.bytes_moved(self._loop.time_ns())
+        self.rates.end(flow, moved, self._loop.time_ns())
         self._bytes_of_ended[flow.src] += moved
         self._bytes_of_ended[flow.dst] += moved
 

@@ -1,0 +1,52 @@
+"""Passes the processes' reports to `runtime.bottlenecks`, and keeps its lines for all sites."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from gossamer.membership.protocol import ModelSize, Report, RoundSums
+from gossamer.membership.records import MemberRecord, workers_of
+from gossamer.methods.base import Method
+from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
+
+PERIOD_LEAST_S = 2.0
+
+
+class Adviser:
+    """The coordinator's watch for bottlenecks.
+
+    Args:
+        method: the run's; None: it is unknown, and there is no advice.
+
+    Attributes:
+        lines: all that it has said.
+    """
+
+    def __init__(
+        self, method: Method | None, num_workers: int, warn: Callable[[str], None]
+    ) -> None:
+        self._watch = method and BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
+        self._warn = warn
+        self._sums: dict[int, RoundSums] = {}
+        self._size: ModelSize | None = None
+        self.lines: tuple[str, ...] = ()
+
+    def note(self, report: Report) -> None:
+        """Keep the measurements of a report."""
+        self._sums[report.worker] = report.sums
+        self._size = report.size or self._size
+
+    def look(self, records: Sequence[MemberRecord]) -> None:
+        """Warn of the bottlenecks that have become certain."""
+        if self._watch is None or self._size is None:
+            return
+
+        def rates() -> Rates:
+            pairs = (pair for record in records for pair in record.pairs)
+            return {(p.source, p.destination): p.bytes_per_s for p in pairs if p.bytes_per_s}
+
+        running = (s.worker for s in workers_of(records) if s.phase == "running")
+        sums = {worker: self._sums[worker] for worker in running if worker in self._sums}
+        for line in self._watch.look(sums, rates, self._size):
+            self.lines += (line,)
+            self._warn(line)

@@ -1,0 +1,211 @@
+"""Finds what holds a run back: a straggler, one slow link, or links that cannot carry the run.
+
+The simulator and a cluster's coordinator pass in the same measurements. A finding needs a symptom
+(workers wait, work is discarded, merges fall behind) and a cause that is large enough to explain
+it. It is reported when it has held in three periods in a row, so a pause or an outage is none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from statistics import fmean, median
+from typing import NamedTuple
+
+from gossamer.membership.protocol import ModelSize, RoundSums
+from gossamer.methods.base import Method
+from gossamer.runtime import remedies
+from gossamer.utils.units import format_duration, format_megabits
+
+PERIODS = 3
+_PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill three short periods
+_STRAGGLER = 1.3  # a round takes this many times as long as the others need
+_SLOW_LINK = 2.5  # the other links are this many times as fast
+_WASTED = 0.2  # of a learner's work, or of its merges
+
+Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
+
+
+class _Round(NamedTuple):
+    """A worker's mean round in a period; see `RoundSums`."""
+
+    train_s: float
+    blocked_s: float
+    hidden_s: float
+    discarded_s: float
+    sent_bytes: float
+    pair_bytes: float
+
+    @classmethod
+    def between(cls, before: RoundSums, now: RoundSums) -> _Round:
+        count = now.rounds - before.rounds
+        return cls(*((getattr(now, name) - getattr(before, name)) / count for name in cls._fields))
+
+    @property
+    def time_s(self) -> float:
+        return self.train_s + self.blocked_s
+
+
+Findings = dict[tuple[str, int | None], str]  # lines, by their topic and the worker that they name
+
+
+class BottleneckWatch:
+    """Watches a run's rounds, and has one line at most for a straggler, and one for the links.
+
+    Args:
+        period_least_s: shorter periods are not judged, as a busy machine distorts them.
+    """
+
+    def __init__(self, method: Method, num_workers: int, *, period_least_s: float = 0.0) -> None:
+        self._method = method
+        self._num_workers = num_workers
+        self._syncers = range(num_workers, num_workers + method.num_syncers)
+        self._period_least_s = period_least_s
+        self._before: Mapping[int, RoundSums] = {}
+        self._streaks: dict[tuple[str, int | None], int] = {}
+        self._said = set[str]()
+
+    def look(
+        self, sums: Mapping[int, RoundSums], rates: Callable[[], Rates], size: ModelSize
+    ) -> list[str]:
+        """Return the lines that are due now, given the sums of the workers that take part."""
+        rounds = self._end_period(sums)
+        if not rounds:
+            return []
+        found = self._stragglers(rounds)
+        if "links" not in self._said and (known := rates()):
+            if remedies.merges_fragments(self._method):
+                found |= self._late_merges(rounds, known, size)
+            else:
+                found |= self._slow_exchanges(rounds, known, size)
+        self._streaks = {key: self._streaks.get(key, 0) + 1 for key in found}
+        lines = []
+        for key, line in found.items():
+            if self._streaks[key] >= PERIODS and key[0] not in self._said:
+                self._said.add(key[0])
+                lines.append(line)
+        return lines
+
+    def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
+        """Return each worker's mean round since the last period; nothing if it is too early."""
+        rounds = {}
+        for worker, now in sums.items():
+            before = self._before.get(worker)
+            if before is None or before.rounds > now.rounds:  # a new process
+                before = RoundSums()
+            count = now.rounds - before.rounds
+            if count < max(1, int(_PERIOD_SHARE * before.rounds)):
+                return {}
+            own = rounds[worker] = _Round.between(before, now)
+            if count * own.time_s < self._period_least_s or own.train_s <= 0:
+                return {}
+        self._before = sums
+        return rounds
+
+    def _stragglers(self, rounds: Mapping[int, _Round]) -> Findings:
+        """Return the workers whose steps the others wait for, the slowest first."""
+        order = sorted(rounds, key=lambda worker: -rounds[worker].train_s)
+        middle_s = rounds[order[len(order) // 2]].train_s
+        fast = [own for own in rounds.values() if own.train_s < _STRAGGLER * middle_s]
+        usual = _Round(*map(fmean, zip(*fast, strict=True)))  # in gossip they wait by turns
+        found: Findings = {}
+        for worker in order:
+            own = rounds[worker]
+            more_s = own.train_s - usual.train_s
+            is_awaited = usual.blocked_s - own.blocked_s >= more_s / 4
+            if is_awaited and own.time_s >= _STRAGGLER * (own.time_s - more_s):
+                found["speed", worker] = (
+                    f"worker {worker} is a straggler, and the others wait for it: its steps of a "
+                    f"round take {format_duration(own.train_s)}, theirs "
+                    f"{format_duration(usual.train_s)}. "
+                    + remedies.for_straggler(self._method, usual.train_s / own.train_s)
+                )
+        return found
+
+    def _slow_exchanges(
+        self, rounds: Mapping[int, _Round], rates: Rates, size: ModelSize
+    ) -> Findings:
+        """Return the finding that workers wait for one link, or for all longer than they train."""
+        train_s = max(own.train_s for own in rounds.values())
+        blocked_s = fmean(own.time_s for own in rounds.values()) - train_s
+        present = {*rounds, *self._syncers}
+        rates = {pair: rate for pair, rate in rates.items() if present.issuperset(pair)}
+        if not rates or blocked_s < (_STRAGGLER - 1) * train_s:
+            return {}
+        is_spared = bool(self._syncers) or getattr(self._method, "local_steps", "") == "by_time"
+        rate = median(rates.values()) if is_spared else min(rates.values())
+        pair_bytes = median(own.pair_bytes for own in rounds.values())
+        slow = None if is_spared else _slow_link(rates)
+        if pair_bytes / rate < blocked_s / 2 or (slow is None and blocked_s <= train_s):
+            return {}
+        hidden_s = fmean(own.hidden_s for own in rounds.values())
+        exchange = remedies.Exchange(train_s, blocked_s, hidden_s, pair_bytes / rate)
+        fitting = remedies.for_exchanges(self._method, size, exchange)
+        times = (
+            f"a round trains for {format_duration(train_s)} and waits for "
+            f"{format_duration(blocked_s)}"
+        )
+        if slow is None:
+            return {("links", None): f"the links cannot carry this run: {times}. {fitting}"}
+        worker, usual = slow
+        line = (
+            f"worker {worker} is a straggler by its link, and the others wait for it: {times}, at "
+            f"{format_megabits(rate)} Mbit/s with it and {format_megabits(usual)} among them. "
+            f"{remedies.for_slow_link(self._method)}. {fitting}"
+        )
+        return {("links", worker): line}
+
+    def _late_merges(self, rounds: Mapping[int, _Round], rates: Rates, size: ModelSize) -> Findings:
+        """Return the finding that a syncer's merges fall behind, or discard much of the work."""
+        method = self._method
+        round_s = min(own.train_s for own in rounds.values())  # the fastest sets the merges' pace
+        up, down, across = remedies.cycle_bytes(method, size, self._num_workers)
+        present = {*rounds, *self._syncers}
+        needs = {(False, True): up, (True, False): down, (True, True): across, (False, False): 0.0}
+        loads = {
+            (src, dst): needs[src in self._syncers, dst in self._syncers] / rate / round_s
+            for (src, dst), rate in rates.items()
+            if src in present and dst in present
+        }
+        if not loads:
+            return {}
+        pair = max(loads, key=loads.__getitem__)
+        wasted = 1 - fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
+        discarded = fmean(own.discarded_s / own.train_s for own in rounds.values())
+        due_bytes = up if across else up * method.num_syncers
+        answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
+        if loads[pair] > 1 - _WASTED and answered < 1 - _WASTED:
+            symptom = "merges fall behind"
+        elif loads[pair] > 0.5 and wasted > _WASTED:
+            symptom = f"goodput is {max(0.0, 1 - wasted):.0%}"
+        elif discarded > _WASTED and remedies.is_due_too_soon(method, loads[pair]):
+            symptom = f"{min(1.0, discarded):.0%} of the work is discarded"
+        else:
+            return {}
+        load = remedies.Load(
+            up=max((x for (_, dst), x in loads.items() if dst in self._syncers), default=0.0),
+            down=max((x for (_, dst), x in loads.items() if dst in rounds), default=0.0),
+            is_even=loads[pair] < _SLOW_LINK * median(loads.values()),
+        )
+        line = (
+            f"the links cannot carry this run: {symptom}. A round trains for "
+            f"{format_duration(round_s)}, and its values need "
+            f"{format_duration(loads[pair] * round_s)} from {self._name(pair[0])} to "
+            f"{self._name(pair[1])}, at {format_megabits(rates[pair])} Mbit/s. "
+            + remedies.for_merges(method, size, load, self._num_workers)
+        )
+        return {("links", None): line}
+
+    def _name(self, peer_id: int) -> str:
+        is_syncer = peer_id in self._syncers
+        return f"syncer {peer_id - self._num_workers}" if is_syncer else f"worker {peer_id}"
+
+
+def _slow_link(rates: Rates) -> tuple[int, float] | None:
+    """Return the worker whose upload or download is far slower than the rest, and their rate."""
+    slowest = min(rates, key=rates.__getitem__)
+    for end, worker in enumerate(slowest):
+        own = [rate for pair, rate in rates.items() if pair[end] == worker]
+        others = [rate for pair, rate in rates.items() if worker not in pair]
+        if len(own) > 1 and others and _SLOW_LINK * max(own) <= median(others):
+            return worker, median(others)
+    return None

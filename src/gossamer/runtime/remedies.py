@@ -1,0 +1,185 @@
+"""The settings that remove a bottleneck, computed from what `runtime.bottlenecks` has measured."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from gossamer.codec import PLAIN, codec_of
+from gossamer.membership.protocol import ModelSize
+from gossamer.methods.base import Method
+from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS
+
+EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
+"""The methods that communicate in every step, whatever their H."""
+
+_WAITING = 0.2  # of the training time, in a run that fits: goodput is above 80 %
+_LOAD = 0.45  # of a round, for which a syncer's links are busy in a run that fits
+_CODECS = ("bf16", "int8", "int4")  # the mildest first
+_POINT_CODECS = _CODECS[:2]  # parameters need more bits than their changes
+
+
+class Exchange(NamedTuple):
+    """Seconds of a round: training, waiting, waiting behind training, and bytes under way."""
+
+    train_s: float
+    blocked_s: float
+    hidden_s: float
+    transfer_s: float
+
+
+class Load(NamedTuple):
+    """The share of a round that its values need to a syncer, and back, on the slowest paths.
+
+    Args:
+        is_even: the learners' rates are alike, as where they share the syncer's link.
+    """
+
+    up: float
+    down: float
+    is_even: bool
+
+
+def merges_fragments(method: Method) -> bool:
+    """Return whether syncers merge parts of the model while the workers train."""
+    return hasattr(method, "syncers_divide")
+
+
+def for_straggler(method: Method, speed: float) -> str:
+    """Return what spares the others a worker that has this share of their speed."""
+    if getattr(method, "local_steps", None) == "equal":
+        return "With local_steps=by_speed it takes fewer steps"
+    if merges_fragments(method):
+        return "With quorum=1,waits=false nobody waits"
+    return (
+        f"Shorten its steps by giving it {speed:.2g} times its batch (train.batch_sizes), or use "
+        f"gasloc:local_steps=by_speed or decoupled_diloco"
+    )
+
+
+def for_slow_link(method: Method) -> str:
+    """Return what spares the others one worker's slow link."""
+    prefix = "" if getattr(method, "local_steps", None) in ("equal", "by_speed") else "gasloc:"
+    return f"With {prefix}local_steps=by_time they do not wait for it"
+
+
+def for_exchanges(method: Method, size: ModelSize, exchange: Exchange) -> str:
+    """Return the settings with which workers that wait for exchanges mostly train."""
+    total_s = exchange.blocked_s + exchange.hidden_s
+    transfer_s = min(total_s, exchange.transfer_s)
+    has_blocking_mix = getattr(method, "mix2", "none") != "none"
+    is_hidden = exchange.hidden_s > 0.9 * exchange.train_s and not has_blocking_mix
+    # Fragments are due after a number of steps that does not grow with H.
+    is_hidden = is_hidden and not hasattr(method, "fragments")
+    room_s = exchange.train_s * (1.0 if is_hidden else _WAITING)
+    if method.name in EACH_STEP:
+        # An all-reduce sends up to twice as much as an exchange with one peer.
+        bytes_factor = (1 if method.name == "data_parallel" else 2) / _share(size, method.codec)
+        steps = _rounded_up(bytes_factor * total_s / (_WAITING * exchange.train_s))
+        return _sentence([f"diloco:inner_steps={steps}"])
+    if not method.is_built_in:  # how its traffic depends on its settings is unknown
+        return f"It fits if it exchanges {_rounded_up(total_s / room_s)} times less often"
+
+    def excess(codec: str, codec_down: str) -> float:
+        share = _share(size, codec) / _share(size, method.codec)
+        if method.num_syncers:
+            share = max(share, _share(size, codec_down) / _share(size, _codec_down(method)))
+        return (total_s - transfer_s * (1 - share)) / room_s
+
+    return _sentence(_choices(method, size, excess))
+
+
+def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[float, float, float]:
+    """Return a round's bytes on one path: learner to syncer, back, and between two syncers."""
+    syncers = method.num_syncers
+    up, down = (size.num_bytes * _share(size, c) for c in (method.codec, _codec_down(method)))
+    if _is_across(method):
+        return size.num_bytes, down, up * (num_workers / syncers + 1) / syncers
+    return up / syncers, down / syncers, 0.0
+
+
+def is_due_too_soon(method: Method, load: float) -> bool:
+    """Return whether `due_steps` is written out, and a fragment's transfer takes much of that."""
+    due_steps = getattr(method, "due_steps", None)
+    fragments = getattr(method, "fragments", None) or min(PAPER_FRAGMENTS, method.inner_steps)
+    return isinstance(due_steps, int) and load * method.inner_steps / fragments > due_steps / 4
+
+
+def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) -> str:
+    """Return the settings with which the links to and from syncers are at most half busy."""
+
+    def excess(codec: str, codec_down: str) -> float:
+        up = load.up * _share(size, codec) / _share(size, method.codec)
+        down = load.down * _share(size, codec_down) / _share(size, _codec_down(method))
+        return max(up, down) / _LOAD
+
+    is_fixed = isinstance(getattr(method, "due_steps", None), int)
+    first = "Leave due_steps out, so that the overlap follows the links" if is_fixed else ""
+    if is_fixed and max(load.up, load.down) <= 0.5:
+        return first
+    choices = _choices(method, size, excess)
+    if load.is_even and not _is_across(method) and num_workers > 2 * method.num_syncers:
+        # A syncer's link has carried M / S models; a site's would carry 2 (M - 1) / M.
+        share = 2 * (num_workers - 1) * method.num_syncers / num_workers**2
+        fitting = [codec for codec in (PLAIN, *_CODECS) if share * excess(codec, codec) <= 1]
+        choices += [
+            f"syncers={num_workers},syncers_divide=learners,codec={codec} (a syncer at each "
+            f"site, if the sites' links are as fast as the syncer's)"
+            for codec in fitting[:1]
+        ]
+    return ". ".join(filter(None, (first, _sentence(choices))))
+
+
+def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float]) -> list[str]:
+    """Return the mildest codec that fits, or the strongest with a larger H; and a larger H alone.
+
+    Args:
+        excess: returns the factor by which H has to grow with a `codec` and a `codec_down`.
+    """
+
+    def steps(factor: float) -> str:
+        # Fragments may have to be spread evenly over a round.
+        unit = getattr(method, "fragments", None) or 1
+        return f"inner_steps={math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit}"
+
+    def smaller(present: str, other: str) -> str:
+        return other if _share(size, other) < _share(size, present) else present
+
+    present = {"codec": method.codec, "codec_down": _codec_down(method)}
+    has_down = hasattr(method, "codec_down") and not _is_across(method)
+    encoded = []
+    for codec in () if method.sends is None else _POINT_CODECS if method.sends.points else _CODECS:
+        new = {**present, "codec": smaller(method.codec, codec)}
+        if has_down:
+            down = codec if codec in _POINT_CODECS else _POINT_CODECS[-1]
+            new["codec_down"] = smaller(present["codec_down"], down)
+        factor = excess(*new.values())
+        if factor < 0.9 * excess(*present.values()):
+            changed = [f"{key}={value}" for key, value in new.items() if value != present[key]]
+            encoded.append((max(1.0, factor), ",".join(changed + [steps(factor)] * (factor > 1))))
+    best = sorted(encoded, key=lambda choice: choice[0])[:1]
+    return [*(written for _, written in best), steps(excess(*present.values()))]
+
+
+def _sentence(choices: list[str]) -> str:
+    return "Settings that fit: " + "; or ".join(choices)
+
+
+def _share(size: ModelSize, codec: str) -> float:
+    """Return the bytes of an encoded model as a share of the plain one's."""
+    return 1.0 if codec == PLAIN else codec_of(codec).num_bytes(size.numel) / size.num_bytes
+
+
+def _codec_down(method: Method) -> str:
+    return PLAIN if method.sends is None else method.sends.codec_down
+
+
+def _is_across(method: Method) -> bool:
+    return method.sends is not None and method.sends.across
+
+
+def _rounded_up(number: float) -> int:
+    """Return the next whole number with two significant digits."""
+    unit: int = 10 ** max(0, len(str(math.ceil(number))) - 2)
+    return math.ceil(number / unit) * unit
