@@ -53,8 +53,8 @@ format: $(STAMP)
 
 environment: $(STAMP)
 
-# plotext draws the demo's curves in the terminal.
-$(DEMO_STAMP): PACKAGES := -e . plotext
+# plotext draws the demo's curves in the terminal, and Bokeh its page.
+$(DEMO_STAMP): PACKAGES := -e . plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt

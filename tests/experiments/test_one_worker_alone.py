@@ -41,7 +41,8 @@ def test_the_time_is_that_of_the_first_measurement_at_or_below_the_final_loss() 
         [False, 2, None, None],
     ]
     assert plain_words(rows)[:2] == [
-        "quick reaches the final loss of one worker alone (2) 3.0 times as soon, after 2.0 min.",
+        "quick reaches the final loss of one worker alone (2) with a speed-up of 3.0, "
+        "after 2.0 min.",
         "Not reached by: never.",
     ]
     slow = compared(entries[:2], [2], [3, 2])

@@ -160,7 +160,7 @@ def test_a_worse_method_is_called_worse_and_the_paper_stands_beside_it(tmp_path:
 def test_mistakes_show_before_the_first_run(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="unknown setting 'momentun'"):
         comparison(tmp_path / "r", Contender("a", "diloco:momentun=1"))
-    with pytest.raises(ConfigError, match="at least 4 tries"):
+    with pytest.raises(ConfigError, match="at least 4 "):
         comparison(tmp_path / "r", Contender("a", "diloco"), num_tries=3)
     (tmp_path / "r").write_text("no results\n")
     with pytest.raises(ConfigError, match="name another file"):

@@ -23,6 +23,7 @@ from gossamer.commands.options import (
     print_files,
     print_json,
 )
+from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.experiments.pool import usable_cores
 from gossamer.utils.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
@@ -336,7 +337,8 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
 
     Eight simulated workers train a small model. The training is real. The time is computed as for a
     model of 1.5 billion parameters on links of 4 Gbit/s. The worker alone takes three times as
-    many steps, and the table shows how soon each method reaches its final loss.
+    many steps, and the table shows how soon each method reaches its final loss. The demo ends with
+    the page of `gossamer report`.
 
     Examples:
 
@@ -357,6 +359,7 @@ def demo(out: OutOption = None, changes: SetOption = None, json: JsonOption = Fa
     run_comparison(comparison, jobs=usable_cores(), json=json)  # each takes one thread
     longer = gossamer_command("train", "shakespeare")
     print_note(f"a longer run, whose text reads like a play: {longer}")
+    write_page(comparison.path)
 
 
 def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | None = None) -> None:

@@ -240,7 +240,7 @@ def _answer(
 ) -> None:
     from gossamer.commands import plan_answer
     from gossamer.plan.decision import choose_sites, decide, factors_to_estimate
-    from gossamer.plan.estimate import RunEstimate, all_methods, estimate_or_reason
+    from gossamer.plan.estimate import RunEstimate, all_methods, bottlenecks, estimate_or_reason
     from gossamer.report.tables import stdout_console
 
     wanted = methods or reversed(all_methods())  # the slowest first
@@ -269,9 +269,11 @@ def _answer(
     decision = decide(question, estimates, lambda asked: found[asked[1:]])
     shares = network_shares(question, estimates)
     started = _started(question, decision, present[start] if start else None)
+    chosen = {start or (decision.best or estimates[0]).method, *(methods or ())}
+    advice = {e.method: bottlenecks(question, e.method) for e in estimates if e.method in chosen}
     if json:
         content = _as_json(question, estimates, refused, decision, left_out, shares=shares)
-        print_json({**content, "start": asdict(started[1]) if started else None})
+        print_json({**content, "advice": advice, "start": asdict(started[1]) if started else None})
         return
     print_note(plan_answer.assumptions(question, has_distance="distance" in shares))
     console = stdout_console()
@@ -281,6 +283,7 @@ def _answer(
         console.print(table)
         console.print()
     lines = plan_answer.detail_lines(question, decision, left_out, estimates)
+    lines += [f"With {name}, {line}." for name, own in advice.items() for line in own]
     lines += network_lines(question, (decision.best or estimates[0]).method, shares)
     for line in [*lines, *(["", *plan_answer.start_lines(*started)] if started else [])]:
         console.print(line, soft_wrap=True)

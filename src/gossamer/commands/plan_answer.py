@@ -36,7 +36,7 @@ def recommendation_lines(question: Question, decision: Decision) -> list[str]:
         steps = f" with H = {best.inner_steps}" if best.inner_steps > 1 else ""
         return [
             f"Recommended: {best.method}{steps}: {_equal_loss_costs(question, best)}, "
-            f"{best.utilization:.0%} of the time spent training.",
+            f"utilisation {best.utilization:.0%}, goodput {best.goodput:.0%}.",
             f"Why: it is the soonest at the loss that data parallel has after "
             f"{format_count(question.tokens)} tokens. {_extra(question, best)}".rstrip(),
         ]
@@ -106,9 +106,10 @@ def tables(
         remarks.append("?: no loss is published for so many sites and inner steps.")
     found_tables = [_table(headings, rows, remarks, drop=(2, 1, 3))]
     if show_all:
-        headings = ["", "utilisation", "sent by\na site", "memory\nof a site", "loss from\narXiv"]
+        headings = ["", "utilisation", "goodput", "sent by\na site", "memory\nof a site"]
+        headings.append("loss from\narXiv")
         rows = [_traffic_cells(e, sites) for e in choices if isinstance(e, RunEstimate)]
-        found_tables.append(_table(headings, rows, [], drop=(4, 1)))
+        found_tables.append(_table(headings, rows, [], drop=(5, 1)))
     return found_tables
 
 
@@ -148,7 +149,8 @@ def _choice_cells(found: RunEstimate | Alone, num_sites: int) -> list[str]:
 def _traffic_cells(found: RunEstimate, num_sites: int) -> list[str]:
     known = found.published if found.loss_increase(num_sites) is not None else None
     sizes = (format_bytes(found.num_bytes), format_bytes(found.memory))
-    return [found.method, f"{found.utilization:.1%}", *sizes, known.source if known else "-"]
+    shares = (f"{found.utilization:.1%}", f"{found.goodput:.1%}")
+    return [found.method, *shares, *sizes, known.source if known else "-"]
 
 
 def detail_lines(
@@ -262,7 +264,7 @@ def _changed(question: Question, change: Change) -> str:
 def assumptions(question: Question, *, has_distance: bool) -> str:
     """Return the note on the values that the plan assumes."""
     shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
-    speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak"
+    speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak (MFU)"
     if question.step_time is not None:
         speed = f"an inner step takes {question.step_time:.3g} s at the fastest site"
     unpriced = [site for site in question.sites if question.hourly_price(site) is None]

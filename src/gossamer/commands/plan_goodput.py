@@ -57,8 +57,9 @@ def plan_goodput(
 ) -> None:
     """Show how much training time failing chips leave, in data parallel and Decoupled DiLoCo.
 
-    Goodput is the share of the time in which workers train, uptime the share in which at least one
-    does. Each chip fails once a year on average. Without options the command computes the 60 cells
+    Goodput is the share of the workers' time whose work reaches the model; as in the paper, only
+    failures count against it here. Uptime is the share in which at least one worker trains.
+    Each chip fails once a year on average. Without options the command computes the 60 cells
     of the paper's tables, in one or two minutes, and prints the published values beside them. The
     time that a failure costs is not published, and was fitted to these tables.
 

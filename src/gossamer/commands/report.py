@@ -133,6 +133,16 @@ def _print_tables(records: Sequence[Record]) -> None:
             console.print(rates._replace(title=f"{label}: {rates.title}").for_terminal())
 
 
+def write_page(folder: Path) -> None:
+    """Write the page of a run or comparison into its folder, and say where it is."""
+    from gossamer.report.records import read_records
+    from gossamer.report.run_folder import write_file
+
+    for path, page in _page(read_records([folder]), None, [folder]).items():
+        write_file(path, page)
+        print_note(f"open the report in a browser: {path.resolve().as_uri()}")
+
+
 def _page(records: Sequence[Record], out: Path | None, runs: Sequence[Path]) -> dict[Path, str]:
     """Return the page by its path; nothing where no page was asked for and Bokeh is missing."""
     from gossamer.report.page import Page

@@ -7,7 +7,7 @@ ones, so a run of months is known after three of them.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ import torch
 
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
+from gossamer.membership.goodput import DISCARDED
 from gossamer.methods import METHODS, PRESETS, build_method, find_method
 from gossamer.methods.base import Method
 from gossamer.plan.evidence import Published, nearest_published
@@ -23,15 +24,19 @@ from gossamer.plan.links import scaled
 from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Question
 from gossamer.plan.rank_costs import StateBytes, exchange_s
 from gossamer.plan.scaling import Range
+from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.memory import plan_memory, syncer_state_bytes
+from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import Timing
+from gossamer.sim.listener import Listener
 from gossamer.sim.network.settings import Network
-from gossamer.sim.simulate import simulate
+from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
 
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
-_FEW_STEPS = 2
+_FEW_STEPS = 2  # show what many take, where a method communicates in each
+_KEPT_LEAST = 1e-3  # so that a hopeless run has a finite time
 _CODEC = ":codec="
 
 # Settings for sites of unequal speed, where a method has them.
@@ -40,8 +45,6 @@ _SETTINGS: dict[str, dict[str, Any]] = {"gasloc": {"local_steps": "by_time"}}
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
 # Methods whose default is one of their presets.
 _ONLY_PRESETS = {"factored_gossip"}
-# Methods that communicate in every step: a few steps show what many take.
-_EACH_STEP = {"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"}
 # Methods that make their own steps: a few long ones take as long as many short ones.
 _OWN_STEPS = {"local_mixvr", "local_momentum", "slowcal_sgd", "fedac"}
 # Methods whose workers go on training during the arithmetic of an exchange.
@@ -57,12 +60,14 @@ class RoundCost:
         train_s: seconds in which a site trains, mean over the sites.
         tokens: number that all sites train on.
         num_bytes: that a site sends, mean over the sites.
+        kept: the share of the training whose work reaches the model.
     """
 
     time_s: float
     train_s: float
     tokens: float
     num_bytes: float
+    kept: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +91,7 @@ class RunEstimate:
         syncer_host_memory: bytes that each syncer takes; None: the method has none.
         round_s: seconds of a round of the question's inner steps, with its pause.
         num_rounds: of these rounds in the run.
+        goodput: the share of the sites' time whose work reaches the model.
     """
 
     method: str
@@ -103,6 +109,7 @@ class RunEstimate:
     syncer_host_memory: float | None = None
     round_s: float = 0.0
     num_rounds: float = 0.0
+    goodput: float = 0.0
 
     def loss_increase(self, num_sites: int) -> float | None:
         """Return the published loss above data parallel's; None where none covers this run."""
@@ -191,18 +198,19 @@ def estimate(
     state = _site_state(question, built)
     pause_s = _pause_s(question, built, state)
     # Rounds of methods that communicate in each step were simulated with fewer steps.
-    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if kind.name in _EACH_STEP else 1.0
+    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if kind.name in EACH_STEP else 1.0
     round_s = cost.time_s + simulated * pause_s
-    num_rounds = question.tokens / cost.tokens
+    num_rounds = question.tokens / (cost.tokens * cost.kept)
     time_s = num_rounds * round_s * stretch
     model = question.model()
-    steps = 1 if kind.name in _EACH_STEP else question.inner_steps
+    steps = 1 if kind.name in EACH_STEP else question.inner_steps
     memory = _memory(question, built)
     return RunEstimate(
         method=method,
         inner_steps=steps,
         time_s=time_s,
         utilization=cost.train_s / round_s / stretch,
+        goodput=cost.kept * cost.train_s / round_s / stretch,
         num_bytes=num_rounds * cost.num_bytes,
         cost=_price(question, question.sites, time_s),
         memory=memory,
@@ -214,6 +222,55 @@ def estimate(
         syncer_host_memory=_syncer_host_memory(question, built),
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
+    )
+
+
+class _Advice(Listener):
+    """Keeps a simulation's lines on its bottlenecks."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    def on_event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        if kind == "warning" and fields.get("is_advice"):
+            self.lines.append(fields["message"])
+
+
+def bottlenecks(question: Question, method: str) -> list[str]:
+    """Return what a run with a method would say of a straggler, or of links that are too slow."""
+    name, question = with_codec(method, question)
+    built = build_method(name, planned_settings(question, name))
+    if built.name in EACH_STEP:
+        built = _with_steps(built, _FEW_STEPS)
+    advice = _Advice()
+    network = question.links(built.num_syncers)
+    _simulated(question, built, network, question.timing(), rounds=PERIODS + 2, listener=advice)
+    return advice.lines
+
+
+def _simulated(
+    question: Question,
+    method: Method,
+    network: Network,
+    timing: Timing,
+    *,
+    rounds: int,
+    listener: Listener | None = None,
+) -> SimulationResult:
+    """Run some rounds without numerics; learners end together, as in the plan's commands."""
+    model = question.model()
+    steps = rounds * method.inner_steps * question.num_sites
+    tokens = steps * model.units_per_batch if merges_fragments(method) else None
+    return simulate(
+        method=method,
+        task=model,
+        training=Training(workers=question.num_sites, rounds=rounds, tokens=tokens),
+        network=network,
+        timing=timing,
+        measure=Measure(every=0),
+        numerics="none",
+        cuts_averages=False,
+        listener=listener,
     )
 
 
@@ -247,24 +304,14 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     model = question.model()
     steps = method.inner_steps
     longer = 1.0
-    if method.name in _EACH_STEP:
+    if method.name in EACH_STEP:
         method = _with_steps(method, min(steps, _FEW_STEPS))
     elif method.name in _OWN_STEPS and steps > _FEW_STEPS:
         method, longer = _with_steps(method, _FEW_STEPS), steps / _FEW_STEPS
         values = timing.model_dump(exclude_unset=True)
         timing = Timing(**{**values, "step_time": timing.step_time * longer})
     num_rounds = _num_rounds(network, method)
-    run = partial(
-        simulate,
-        method=method,
-        task=model,
-        workers=question.num_sites,
-        network=network,
-        timing=timing,
-        measure=Measure(every=0),
-        numerics="none",
-        cuts_averages=False,
-    )
+    run = partial(_simulated, question, method, network, timing)
     result = run(rounds=num_rounds)
     if num_rounds == _ROUNDS and result.ledger.total(round_index=0) == 0:
         num_rounds = 2 * _ROUNDS  # sending a round late delays the steady state by a round
@@ -279,11 +326,14 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         if num_rounds > _ROUNDS and num_bytes > 1.5 * before > 0:  # it also sends what is left
             time_s, num_bytes = ends[-2] - ends[-3], before
     tokens_a_step = question.step_tokens / question.num_sites
+    discards = summary["records"].get(DISCARDED, {"count": 0, "mean": 0.0})
+    discarded_s = discards["count"] * discards["mean"] / question.num_sites
     return RoundCost(
         time_s=time_s,
         train_s=summary["train_time_s"] / num_rounds,
         tokens=summary["samples"] / num_rounds / model.units_per_batch * longer * tokens_a_step,
         num_bytes=num_bytes / question.num_sites,
+        kept=max(_KEPT_LEAST, 1 - discarded_s / summary["train_time_s"]),
     )
 
 
@@ -335,7 +385,7 @@ def _syncer_host_memory(question: Question, method: Method) -> float | None:
 
 def _pause_s(question: Question, method: Method, state: StateBytes) -> float:
     """Return the seconds that a round's exchanges and its checkpoint keep the run from training."""
-    num_exchanges = question.inner_steps if method.name in _EACH_STEP else 1
+    num_exchanges = question.inner_steps if method.name in EACH_STEP else 1
     if method.name in _EXCHANGES_BESIDE:
         num_exchanges = 0
     size = question.model().num_parameters

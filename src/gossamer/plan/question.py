@@ -58,7 +58,10 @@ class PlannedSite(Settings):
         examples=[2.5],
     )
     share_of_peak: float = Field(
-        0.4, gt=0, le=1, description="share of its peak performance that a GPU reaches in training"
+        0.4,
+        gt=0,
+        le=1,
+        description="MFU: share of its peak performance that a GPU reaches in training",
     )
     flops: Count | None = Field(
         None,

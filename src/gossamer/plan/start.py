@@ -11,9 +11,11 @@ from typing import Any
 from gossamer.cluster.net.addresses import join_address
 from gossamer.errors import ConfigError
 from gossamer.methods import build_method, find_method
+from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.plan.estimate import RunEstimate, planned_settings, with_codec
 from gossamer.plan.question import PlannedSite, Question
+from gossamer.runtime.remedies import merges_fragments
 from gossamer.utils.limits import BATCH_SIZE_MAX
 from gossamer.utils.shell import gossamer_command, installed_program, printable
 from gossamer.utils.units import format_count
@@ -67,6 +69,8 @@ def start_together(question: Question, found: RunEstimate) -> Start:
     if question.payload_dtype not in ("fp32", "fp64") and method.sends is not None:
         codecs = [key for key in ("codec", "codec_down") if key in type(method).model_fields]
         settings |= dict.fromkeys(codecs, question.payload_dtype)
+    if isinstance(method, OuterMethod):
+        settings["outer"] = "auto"
     return _start(question, sites, hub, (name, settings), rounds)
 
 
@@ -124,6 +128,11 @@ def _start(
     address = join_address(hub.host, question.port)
     written = ",".join(f"{key}={value}" for key, value in settings.items())
     run = ["--method", f"{name}:{written}", "--workers", str(len(sites)), "--rounds", str(rounds)]
+    if merges_fragments(method):  # or fast sites would finish early, and idle
+        run += [
+            "--set",
+            f"train.tokens={round(rounds * method.inner_steps * question.step_tokens)}",
+        ]
     tokens = [question.step_tokens * share for _, share in sites]
     arguments = {"certificates": '"certs"', "folder": '"runs/planned"'}
     if len(set(tokens)) > 1:

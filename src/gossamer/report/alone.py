@@ -54,5 +54,5 @@ def words_of_target(rows: Sequence[Row]) -> list[str]:
 
 def _how_soon(speedup: float) -> str:
     if speedup >= 1.05:
-        return f"{speedup:.1f} times as soon"
+        return f"with a speed-up of {speedup:.1f}"
     return "in about the same time" if speedup > 1 / 1.05 else f"in {1 / speedup:.1f} times as long"

@@ -68,7 +68,7 @@ def _perplexity(value: float) -> str:
 
 _QUALITY = (
     Column("{} to\nalone's\nloss", "time_to_target_s", _number, units=TIME_UNITS),
-    Column("times\nas soon", "speedup", "{:.1f}".format),
+    Column("speed-\nup", "speedup", "{:.1f}".format),
     Column("rounds", "rounds_done", lambda v: f"{v:.0f}"),
     Column("training\nloss", "last_train_loss", lambda v: f"{v:.4f}"),
     Column("eval\nloss", "eval_loss", lambda v: f"{v:.4f}"),

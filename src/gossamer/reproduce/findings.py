@@ -236,11 +236,11 @@ def findings_of(
     c = comparison
     tried = "one seed" if c.tuning_seeds == 1 else f"{c.tuning_seeds} seeds each"
     remarks = [
-        f"{c.num_tries} tries of each method with {tried}, then {c.seeds} fresh seeds. ± is half "
+        f"{c.num_tries} trials of each method with {tried}, then {c.seeds} fresh seeds. ± is half "
         f"of the 95 % interval; differences are to the first method, seed by seed."
     ]
     if standings and (pairs := byte_pair_loss(c.recipe)) is not None:
-        remarks.append(f"A table of byte pairs has a loss of {pairs:.3f}.")
+        remarks.append(f"The bigram baseline has a loss of {pairs:.3f}.")
     if edge := [s.label for s in standings if not s.is_inside]:
         remarks.append(f"Best at the end of the learning rates that were tried: {', '.join(edge)}.")
     if left := c.num_runs - c.num_done:

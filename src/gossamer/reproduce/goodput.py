@@ -2,8 +2,10 @@
 
 Each cell is a simulated run without numerics. Data parallel training is one worker on all chips; a
 learner of Decoupled DiLoCo is an elastic worker on its share of them. A worker trains, is stopped
-by its chips, or waits. Goodput is the share of time that workers train, uptime that in which at
-least one of them does.
+by its chips, or waits. Uptime is the share of time in which at least one of them trains.
+
+The paper's goodput is that of an endless run in which all training counts as useful. That equals a
+summary's utilisation; its `goodput` also counts discarded steps, and learners that finish early.
 """
 
 from __future__ import annotations

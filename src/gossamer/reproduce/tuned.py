@@ -103,7 +103,7 @@ class TunedComparison:
     def __post_init__(self) -> None:
         if self.num_tries < _FIRST or self.tuning_seeds < 1 or self.seeds < 2:
             raise ConfigError(
-                f"a tuned comparison needs at least {_FIRST} tries, 1 tuning seed and 2 fresh "
+                f"a tuned comparison needs at least {_FIRST} trials, 1 tuning seed and 2 fresh "
                 f"seeds; got {self.num_tries}, {self.tuning_seeds} and {self.seeds}"
             )
         for contender in self.contenders:  # a mistake shows before the first run, not hours later

@@ -122,6 +122,8 @@ class Progress(Activity):
         self._moved = 0
         self._letter_waits = 0
         self.sums = RoundSums()
+        self.aside_s = 0.0  # of the training time, in which a user's loop did other work
+        self._aside_before_s = 0.0  # at the last boundary
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
 
     def end_round(self) -> dict[str, Any] | None:
@@ -129,9 +131,12 @@ class Progress(Activity):
         times = super().end_round()
         if times is not None:
             sums = self.sums
+            train_s = times["training_s"] + times["hidden_s"]
+            aside_s = min(train_s, self.aside_s - self._aside_before_s)
+            self._aside_before_s = self.aside_s
             self.sums = RoundSums(
                 rounds=sums.rounds + 1,
-                train_s=sums.train_s + times["training_s"] + times["hidden_s"],
+                train_s=sums.train_s + (train_s - aside_s),
                 blocked_s=sums.blocked_s + times["blocked_s"],
                 hidden_s=sums.hidden_s + times["hidden_s"],
                 discarded_s=self.discarded_s() - self._discarded_before_s,
@@ -150,7 +155,7 @@ class Progress(Activity):
 
     def useful_s(self) -> float:
         """Return the training time whose work reaches the model; see `membership.goodput`."""
-        return self.train_s() - self.discarded_s() - self.lost_s
+        return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s
 
     def settle(self) -> None:
         """Note a boundary: the work before it outlives this process."""

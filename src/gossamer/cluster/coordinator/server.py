@@ -269,9 +269,8 @@ class Coordinator:
         now = self._clock.now()
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
         status = status_of(self.membership, now, events)
-        return status.model_copy(
-            update={"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
-        )
+        kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
+        return status.model_copy(update={**kept, "advice": self.advice})
 
     async def _tick(self) -> None:
         """Advance the membership's time periodically, which ends the leases that run out."""

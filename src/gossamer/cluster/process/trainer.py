@@ -94,11 +94,15 @@ class ProcessProgress(Progress):
     def busy(self, reason: str, at_most_s: float) -> Iterator[None]:
         """Do the user's work between two steps: the others are told to wait for it."""
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
-        self.busy_works[work] = time.monotonic() + at_most_s
+        began_s = time.monotonic()
+        counts_as_training = self.trainings > 0 and not self.busy_works
+        self.busy_works[work] = began_s + at_most_s
         try:
             yield
         finally:
             del self.busy_works[work]
+            if counts_as_training:
+                self.aside_s += time.monotonic() - began_s
 
     @contextmanager
     def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:

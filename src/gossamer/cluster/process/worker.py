@@ -39,7 +39,15 @@ from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
-from gossamer.membership.protocol import PEERS_SHOWN, Entry, LeaveCause, ModelSize, SiteTime, Standing, Status
+from gossamer.membership.protocol import (
+    PEERS_SHOWN,
+    Entry,
+    LeaveCause,
+    ModelSize,
+    SiteTime,
+    Standing,
+    Status,
+)
 from gossamer.membership.records import Offer
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
