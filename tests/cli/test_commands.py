@@ -302,6 +302,8 @@ def test_the_demo_compares_four_methods_with_one_worker_alone(
     assert outcome.err.startswith("loading torch, then training one worker alone")
     for hint in ("runs/demo-1", "gossamer report", "gossamer train shakespeare"):
         assert hint in outcome.err
+    page = folder / "runs" / "demo-1" / "report.html"
+    assert page.is_file() and outcome.err.rstrip().endswith("report.html")
 
 
 def demo_recipe(name: str, *changes: str) -> Recipe:

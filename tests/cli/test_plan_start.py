@@ -60,6 +60,16 @@ def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path)
     assert len(models) == 2 and models[0] == models[1], ended.stderr.decode()
 
 
+def test_a_plan_for_links_that_are_too_slow_gives_steps_that_fit(gossamer: Any) -> None:
+    asked = (*TOY, "--site=8xH100", "--site=8xH100", "--tokens", "1M", "--json")
+    asked += ("--set", "network.bandwidth=4Mbit/s")
+    slow = gossamer(*asked).json
+    assert slow["rows"][0]["goodput"] == pytest.approx(2 / (2 + 4), abs=0.02)  # 2 MB take 4 s
+    (line,) = slow["advice"]["diloco"]
+    fitting = gossamer(*asked, "--inner-steps", line.rpartition("inner_steps=")[2]).json
+    assert fitting["rows"][0]["goodput"] > 0.8 and not fitting["advice"]["diloco"]
+
+
 def test_the_coordinator_stands_at_the_relay_and_the_syncer_beside_it(gossamer: Any) -> None:
     sites = ["--site=1xH100:inbound=false", "--site=16xH100:host=b", "--site=1xH100:host=c"]
     asked = (*TOY, *sites, sites[0], "--relay", "2", "--start", "decoupled_diloco", "--json")
@@ -68,6 +78,8 @@ def test_the_coordinator_stands_at_the_relay_and_the_syncer_beside_it(gossamer: 
     assert certs.endswith("--workers 4 --syncers 1") and "--listen c:7700" in coordinator
     shared = coordinator.partition("coordinator")[2].partition("--listen")[0]
     assert syncer.startswith(f"gossamer syncer{shared}--join c:7700")
+    assert "outer=auto" in shared and 'outer="auto"' in start["call"] and "due_steps" not in shared
+    assert f"train.tokens={start['rounds'] * 24 * 100}" in shared
     assert 'listen=[None, "b:7702", "c:7703", None][worker]' in start["call"]
     assert "--nnodes 2" in workers[1] and "--nproc-per-node 8" in workers[1]
 

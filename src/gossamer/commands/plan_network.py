@@ -65,7 +65,7 @@ def _limit_lines(question: Question) -> list[str]:
         links = [link for link in question.network.pairs if link.limit == limit]
         if links:
             pairs = _pairs(question, (pair for link in links for pair in link.directions()))
-            lines.append(f"Limited by {words}, so that a faster line would not help: {pairs}.")
+            lines.append(f"Limited by {words}, so that a faster link would not help: {pairs}.")
     return lines
 
 

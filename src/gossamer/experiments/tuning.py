@@ -222,5 +222,5 @@ def _losses(tries: Comparison, target: ComparedRun) -> list[tuple[ComparedRun, f
 def _best(tries: Comparison, target: ComparedRun, num_ranges: int) -> tuple[str, ...]:
     entry, loss = min(_losses(tries, target), key=lambda found: found[1])
     if math.isinf(loss):
-        raise RunFailed(f"{target.label}: no try has learned anything; tune over another range")
+        raise RunFailed(f"{target.label}: no trial has learned anything; tune over another range")
     return entry.changes[-num_ranges:]

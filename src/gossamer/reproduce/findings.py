@@ -203,7 +203,7 @@ def findings_of_race(race: Race, title: str) -> Findings:
         for p in race.placings()
     )
     remarks = [
-        f"Each method has its best try and {race.comparison.seeds} fresh seeds. Times are shares "
+        f"Each method has its best trial and {race.comparison.seeds} fresh seeds. Times are shares "
         f"of the first method's; 'reached' is when a method had that one's final loss, if it "
         f"did with every seed. ± is half of the 95 % interval."
     ]
