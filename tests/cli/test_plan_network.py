@@ -28,7 +28,7 @@ def test_the_limit_that_a_probe_found_is_named(gossamer: Any, tmp_path: Path) ->
         'latency = "50ms"\nstartup = "300ms"\nlimit = "loss"\n'
     )
     out = gossamer(*ASKED, *TWO, "--link", str(file)).out
-    assert "Limited by lost packets, so that a faster line would not help: Oslo and Lima." in out
+    assert "Limited by lost packets, so that a faster link would not help: Oslo and Lima." in out
     assert "not counted" not in out
 
 

@@ -30,7 +30,9 @@ from gossamer.membership.persistence import begun
 from gossamer.membership.protocol import (
     PROTOCOL,
     Message,
+    ModelSize,
     Refusal,
+    RoundSums,
     StatusRequest,
     View,
     decode,
@@ -39,6 +41,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.records import Offer
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.views import view_of
+from gossamer.methods import GASLoC
 from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
 from harnesses.programs import make_job, warm_up
@@ -92,6 +95,23 @@ async def test_three_join_and_begin_together(tmp_path: Path) -> None:
             assert await worker.client.leave("finished", "all rounds done")
             await worker.die()
         await coordinator.ended.wait()
+
+
+async def test_a_straggler_is_named_once_and_every_site_hears_of_it(tmp_path: Path) -> None:
+    size = ModelSize(numel=1, num_bytes=4.0)
+    async with (
+        running(tmp_path, method=GASLoC()) as (coordinator, address),
+        workers(address, 3) as fleet,
+    ):
+        rounds = 0
+        while not all(worker.client.answer.advice for worker in fleet):
+            rounds += 1
+            for worker, train_s in zip(fleet, (5.0, 10.0, 5.0), strict=True):
+                times = {"train_s": rounds * train_s, "blocked_s": rounds * (10 - train_s)}
+                await worker.report(0, 0, sums=RoundSums(rounds=rounds, **times), size=size)
+        (line,) = coordinator.status().advice
+        assert "worker 1" in line and "by_speed" in line
+        assert {worker.client.answer.advice for worker in fleet} == {(line,)}
 
 
 async def test_a_death_is_pushed_at_once(tmp_path: Path) -> None:

@@ -27,7 +27,9 @@ class ListenerThread:
 
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
         """Queue an event for the listener. Raises `RuntimeError` after `close`."""
-        if kind == "warning":
+        if fields.get("is_bottleneck"):  # no fault of the program, so `-W error` must not end it
+            _log.warning("%s", fields["message"])
+        elif kind == "warning":
             self.warnings.append(fields["message"])
         self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
 

@@ -281,7 +281,7 @@ class WorkerProcess(Process, Worker):
             for line in self._client.answer.advice:
                 if line not in advised:
                     advised.add(line)
-                    self._warn(line)
+                    self._events("warning", {"message": line, "is_bottleneck": True})
 
     def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""
