@@ -268,7 +268,7 @@ class Effort(Message):
 class RoundSums(Message):
     """Sums over the whole rounds of a worker's process; see `runtime.bottlenecks`."""
 
-    rounds: Counter = 0
+    rounds: Counter
     train_s: Seconds = 0.0
     blocked_s: Seconds = 0.0
     hidden_s: Seconds = 0.0  # of the training, with a wait for peers behind it
@@ -333,7 +333,7 @@ class Standing(Figures):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
     effort: Effort | None = None  # None: before its first round
-    sums: RoundSums = RoundSums()
+    sums: RoundSums = RoundSums(rounds=0)
     size: ModelSize | None = None  # of a worker
 
 

@@ -91,7 +91,7 @@ class BottleneckWatch:
         for worker, now in sums.items():
             before = self._before.get(worker)
             if before is None or before.rounds > now.rounds:  # a new process
-                before = RoundSums()
+                before = RoundSums(rounds=0)
             count = now.rounds - before.rounds
             if count < max(1, int(_PERIOD_SHARE * before.rounds)):
                 return {}

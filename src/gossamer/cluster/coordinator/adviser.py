@@ -25,7 +25,9 @@ class Adviser:
     def __init__(
         self, method: Method | None, num_workers: int, warn: Callable[[str], None]
     ) -> None:
-        self._watch = method and BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
+        self._watch: BottleneckWatch | None = None
+        if method is not None:
+            self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._warn = warn
         self._sums: dict[int, RoundSums] = {}
         self._size: ModelSize | None = None
