@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from statistics import harmonic_mean
 from typing import Any
 
 import torch
@@ -298,8 +299,25 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
     return sum(known) * time_s / 3600 if len(known) == len(prices) else None
 
 
+def _learners_cost(question: Question, method: Method, network: Network) -> RoundCost:
+    """Return a round of learners that never wait: the links only decide what they discard."""
+    run = _simulated(question, method, network, question.timing(), rounds=2 * _ROUNDS).summary
+    discards = run["records"].get(DISCARDED, {"count": 0, "mean": 0.0})
+    discarded_s = discards["count"] * discards["mean"] / question.num_sites
+    time_s = method.inner_steps * harmonic_mean(question.step_times())
+    return RoundCost(
+        time_s=time_s,
+        train_s=time_s,
+        tokens=method.inner_steps * question.step_tokens,
+        num_bytes=run["bytes_sent"] * time_s / run["train_time_s"],
+        kept=max(_KEPT_LEAST, 1 - discarded_s / run["train_time_s"]),
+    )
+
+
 def _round_cost(question: Question, method: Method, network: Network) -> RoundCost:
     """Run a few rounds without numerics, and return what one takes."""
+    if merges_fragments(method):
+        return _learners_cost(question, method, network)
     timing = question.timing()
     model = question.model()
     steps = method.inner_steps
@@ -326,14 +344,11 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         if num_rounds > _ROUNDS and num_bytes > 1.5 * before > 0:  # it also sends what is left
             time_s, num_bytes = ends[-2] - ends[-3], before
     tokens_a_step = question.step_tokens / question.num_sites
-    discards = summary["records"].get(DISCARDED, {"count": 0, "mean": 0.0})
-    discarded_s = discards["count"] * discards["mean"] / question.num_sites
     return RoundCost(
         time_s=time_s,
         train_s=summary["train_time_s"] / num_rounds,
         tokens=summary["samples"] / num_rounds / model.units_per_batch * longer * tokens_a_step,
         num_bytes=num_bytes / question.num_sites,
-        kept=max(_KEPT_LEAST, 1 - discarded_s / summary["train_time_s"]),
     )
 
 
