@@ -97,6 +97,16 @@ def test_a_straggler_is_named_once_with_the_setting_that_helps(
     assert not lines and after > before + 0.1
 
 
+def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
+    (line,), _ = run("decoupled_diloco", 3, rounds=4)
+    assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each
+
+
+def test_a_written_overlap_that_is_too_short_is_named() -> None:
+    (line,), before = run("decoupled_diloco:due_steps=2", 0.1)
+    assert "due_steps" in line and before < 0.85 < run("decoupled_diloco", 0.1)[1]
+
+
 TROUBLE = Faults(
     crashes=[{"worker": 1, "start": 30, "return_after": 20}],
     hangs=[{"worker": 0, "start": 60, "duration": 30}],

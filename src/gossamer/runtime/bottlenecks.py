@@ -20,7 +20,7 @@ PERIODS = 3
 _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill three short periods
 _STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
-_WASTED = 0.2  # of a learner's work, or of its merges
+_WASTED = 0.15  # of a learner's work, or of its merges
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
 
@@ -169,14 +169,16 @@ class BottleneckWatch:
         if not loads:
             return {}
         pair = max(loads, key=loads.__getitem__)
-        wasted = 1 - fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
+        goodput = fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
         discarded = fmean(own.discarded_s / own.train_s for own in rounds.values())
+        waits = getattr(method, "waits", None) or getattr(method, "quorum", 1) > 1
+        wasted = 1 - goodput if waits else discarded  # other pauses are not the links'
         due_bytes = up if across else up * method.num_syncers
         answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
         if loads[pair] > 1 - _WASTED and answered < 1 - _WASTED:
             symptom = "merges fall behind"
         elif loads[pair] > 0.5 and wasted > _WASTED:
-            symptom = f"goodput is {max(0.0, 1 - wasted):.0%}"
+            symptom = f"goodput is {max(0.0, goodput):.0%}"
         elif discarded > _WASTED and remedies.is_due_too_soon(method, loads[pair]):
             symptom = f"{min(1.0, discarded):.0%} of the work is discarded"
         else:

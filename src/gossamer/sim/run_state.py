@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -335,7 +336,8 @@ class RunState:
         width = self._bytes_per_value or layout.dtype.itemsize
         size = ModelSize(numel=numel, num_bytes=numel * width)
         sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}
-        for line in self._bottlenecks.look(sums, self.network.rates.take, size):
+        rates = partial(self.network.rates.take, self.loop.time_ns())
+        for line in self._bottlenecks.look(sums, rates, size):
             self._advise(line)
 
     def _just_finished(self) -> set[int]:

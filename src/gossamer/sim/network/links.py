@@ -162,7 +162,7 @@ class SimNetwork:
         if self._on_path:
             self._on_path.get((flow.src, flow.dst), set()).discard(flow)
         moved = flow.bytes_moved(self._loop.time_ns())
-        self.rates.end(flow, moved, self._loop.time_ns())
+        self.rates.end(flow, self._loop.time_ns())
         self._bytes_of_ended[flow.src] += moved
         self._bytes_of_ended[flow.dst] += moved
 

@@ -21,6 +21,7 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._paths: defaultdict[tuple[int, int], _Path] = defaultdict(_Path)
+        self._counted: dict[Flow, int] = {}  # bytes of the flows under way
 
     def begin(self, flow: Flow) -> None:
         """Note that a flow is under way."""
@@ -29,19 +30,27 @@ class RateMeter:
             if not path.flows:
                 path.counted_ns = flow.started_ns
             path.flows += 1
+            self._counted[flow] = 0
 
-    def end(self, flow: Flow, num_bytes: int, now_ns: int) -> None:
-        """Note that a flow has ended after so many bytes."""
-        if flow.traffic.is_scaled:
-            path = self._paths[flow.src, flow.dst]
-            path.flows -= 1
-            if flow.stalled_ns < 0:  # a link that is down is not a slow one
-                path.num_bytes += num_bytes
-                path.busy_ns += now_ns - path.counted_ns
-            path.counted_ns = now_ns
+    def end(self, flow: Flow, now_ns: int) -> None:
+        """Note that a flow has ended."""
+        if flow in self._counted:
+            self._count(flow, now_ns)
+            self._paths[flow.src, flow.dst].flows -= 1
+            del self._counted[flow]
 
-    def take(self) -> dict[tuple[int, int], float]:
+    def _count(self, flow: Flow, now_ns: int) -> None:
+        path, moved = self._paths[flow.src, flow.dst], flow.bytes_moved(now_ns)
+        if flow.stalled_ns < 0:  # a link that is down is not a slow one
+            path.num_bytes += moved - self._counted[flow]
+            path.busy_ns += now_ns - path.counted_ns
+        self._counted[flow] = moved
+        path.counted_ns = now_ns
+
+    def take(self, now_ns: int) -> dict[tuple[int, int], float]:
         """Return the bytes per second of each path; from now on, their past counts half."""
+        for flow in self._counted:
+            self._count(flow, now_ns)
         rates = {}
         for pair, path in self._paths.items():
             if path.busy_ns and path.num_bytes:
