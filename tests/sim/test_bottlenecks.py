@@ -100,6 +100,7 @@ def test_a_straggler_is_named_once_with_the_setting_that_helps(
 def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     (line,), _ = run("decoupled_diloco", 3, rounds=4)
     assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each
+    assert all(int(steps) >= 2 * 12 * H / 4 for steps in re.findall(r"steps=(\d+)", line))  # int8
 
 
 def test_a_written_overlap_that_is_too_short_is_named() -> None:

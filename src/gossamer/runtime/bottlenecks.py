@@ -179,13 +179,14 @@ class BottleneckWatch:
             symptom = "merges fall behind"
         elif loads[pair] > 0.5 and wasted > _WASTED:
             symptom = f"goodput is {max(0.0, goodput):.0%}"
-        elif discarded > _WASTED and remedies.is_due_too_soon(method, loads[pair]):
+        elif discarded > _WASTED and loads[pair] > 0.1 and remedies.has_fixed_overlap(method):
             symptom = f"{min(1.0, discarded):.0%} of the work is discarded"
         else:
             return {}
+        unmeasured = 0.0 if across else loads[pair] * down / up  # no merge has come back yet
         load = remedies.Load(
             up=max((x for (_, dst), x in loads.items() if dst in self._syncers), default=0.0),
-            down=max((x for (_, dst), x in loads.items() if dst in rounds), default=0.0),
+            down=max((x for (_, dst), x in loads.items() if dst in rounds), default=unmeasured),
             is_even=loads[pair] < _SLOW_LINK * median(loads.values()),
         )
         line = (

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from gossamer.codec import PLAIN, codec_of
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
-from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
 """The methods that communicate in every step, whatever their H."""
@@ -99,11 +98,9 @@ def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[floa
     return up / syncers, down / syncers, 0.0
 
 
-def is_due_too_soon(method: Method, load: float) -> bool:
-    """Return whether `due_steps` is written out, and a fragment's transfer takes much of that."""
-    due_steps = getattr(method, "due_steps", None)
-    fragments = getattr(method, "fragments", None) or min(PAPER_FRAGMENTS, method.inner_steps)
-    return isinstance(due_steps, int) and load * method.inner_steps / fragments > due_steps / 4
+def has_fixed_overlap(method: Method) -> bool:
+    """Return whether `due_steps` is written out."""
+    return isinstance(getattr(method, "due_steps", None), int)
 
 
 def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) -> str:
@@ -114,7 +111,7 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
         down = load.down * _share(size, codec_down) / _share(size, _codec_down(method))
         return max(up, down) / _LOAD
 
-    is_fixed = isinstance(getattr(method, "due_steps", None), int)
+    is_fixed = has_fixed_overlap(method)
     first = "Leave due_steps out, so that the overlap follows the links" if is_fixed else ""
     if is_fixed and max(load.up, load.down) <= 0.5:
         return first
