@@ -335,6 +335,11 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         num_rounds = 2 * _ROUNDS  # sending a round late delays the steady state by a round
         result = run(rounds=num_rounds)
     summary = result.summary
+    if getattr(method, "local_steps", None) == "by_time":  # its first rounds measure the links
+        first = run(rounds=2 * _ROUNDS).summary
+        sums = ("time_s", "train_time_s", "samples", "bytes_sent_total")
+        summary = {key: summary[key] - first[key] for key in sums}
+        num_rounds -= 2 * _ROUNDS
     time_s, num_bytes = summary["time_s"] / num_rounds, summary["bytes_sent_total"] / num_rounds
     if num_rounds <= 2 * _ROUNDS and method.num_syncers == 0:
         ends = [event["time_s"] for event in result.history if event["kind"] == "round"]
