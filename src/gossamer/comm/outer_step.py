@@ -1,15 +1,22 @@
-"""The arithmetic before and after a round's average, each in one pass over the vectors.
+"""The outer gradient (pseudo-gradient), its all-reduce, and the outer step.
 
-Each function stands for two calls of `Context.compute`. Those are events of a tape, so the second
-call is still made, without work: tapes of earlier releases replay.
+`outer_gradient` and `outer_step` take one pass over the vectors, and each stands for two calls of
+`Context.compute`. Those are events of a tape, so the second call is still made, without work:
+tapes of earlier releases replay.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 
-from gossamer.comm.context import Context
+from gossamer.comm.agreement import Flag
+from gossamer.comm.collectives import all_reduce_until_complete
+from gossamer.comm.context import Context, Round
+from gossamer.comm.manifest import round_as_sent_
+from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.comm.shown import non_finite
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.layout import blocks_of
@@ -27,6 +34,35 @@ async def outer_gradient(ctx: Context, start: Tensor) -> Tensor:
     if not is_usable:
         raise non_finite(ctx, "outer gradient")
     return delta
+
+
+async def average_outer_gradient(
+    ctx: Context,
+    round_: Round,
+    state: AnchorState,
+    delta: Tensor,
+    *,
+    again: Callable[[], object],
+    compresses: bool,
+) -> Round:
+    """All-reduce `delta` in place, and round `state` if a member has received it rounded.
+
+    Args:
+        delta: from `outer_gradient`, which has checked it.
+        again: see `all_reduce_mean`.
+        compresses: `Method.compresses`. If false, joiners get exact values, and votes have no flag.
+
+    Returns and raises as `all_reduce_until_complete`.
+    """
+    flag = Flag(state.is_rounded) if compresses else None
+    agreed = await all_reduce_until_complete(
+        ctx, round_, "outer", delta, again=again, flag=flag, is_finite=True
+    )
+    if flag is not None and flag.is_set:
+        await ctx.compute(round_as_sent_, state.anchor, ROUNDED_ANCHOR["parameters"])
+        await ctx.compute(round_as_sent_, state.momentum, ROUNDED_ANCHOR["state.momentum"])
+        state.is_rounded = False
+    return agreed
 
 
 async def outer_step(

@@ -8,15 +8,14 @@ without a joiner never rounds. The anchor changes by at most 2^-16 of its size.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import importlib
 from dataclasses import dataclass
+from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.agreement import Flag
-from gossamer.comm.collectives import all_reduce_until_complete
-from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.manifest import Writing, round_as_sent_
+from gossamer.comm.context import MethodState
+from gossamer.comm.manifest import Writing
 
 ROUNDED_ANCHOR: dict[str, Writing] = {
     "parameters": "fp24",
@@ -48,30 +47,7 @@ class AnchorState(MethodState):
         self.is_rounded = True
 
 
-async def average_outer_gradient(
-    ctx: Context,
-    round_: Round,
-    state: AnchorState,
-    delta: Tensor,
-    *,
-    again: Callable[[], object],
-    compresses: bool,
-) -> Round:
-    """All-reduce `delta` in place, and round `state` if a member has received it rounded.
-
-    Args:
-        delta: from `outer_gradient`, which has checked it.
-        again: see `all_reduce_mean`.
-        compresses: `Method.compresses`. If false, joiners get exact values, and votes have no flag.
-
-    Returns and raises as `all_reduce_until_complete`.
-    """
-    flag = Flag(state.is_rounded) if compresses else None
-    agreed = await all_reduce_until_complete(
-        ctx, round_, "outer", delta, again=again, flag=flag, is_finite=True
-    )
-    if flag is not None and flag.is_set:
-        await ctx.compute(round_as_sent_, state.anchor, ROUNDED_ANCHOR["parameters"])
-        await ctx.compute(round_as_sent_, state.momentum, ROUNDED_ANCHOR["state.momentum"])
-        state.is_rounded = False
-    return agreed
+def __getattr__(name: str) -> Any:
+    if name == "average_outer_gradient":  # here up to 0.3.0; its module imports this one
+        return getattr(importlib.import_module("gossamer.comm.outer_step"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -47,8 +47,8 @@ import torch
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
-from gossamer.comm.outer_step import outer_gradient, outer_step
-from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState, average_outer_gradient
+from gossamer.comm.outer_step import average_outer_gradient, outer_gradient, outer_step
+from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.training.replica import Replica
