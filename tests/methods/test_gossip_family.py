@@ -144,6 +144,12 @@ def test_buffers_are_mixed_as_well(method: Method) -> None:
     sent = result.summary["bytes_by_kind"]
     assert sent["buffers"] > 0 and sent["counters"] > 0
     assert int(result.averaged["batches"]) == 6
+    # A running mean is linear in its inputs, and mixes conserve the sum over the workers.
+    expected = torch.zeros(6)
+    for step in range(6):
+        inputs = torch.cat([WithBuffers().train_batch(worker, step)[0] for worker in range(4)])
+        expected = 0.9 * expected + 0.1 * inputs.mean(0)
+    assert torch.allclose(result.averaged["mean"], expected, rtol=0, atol=1e-6)
 
 
 class Poisoned(TinyMLP):
