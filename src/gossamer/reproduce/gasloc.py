@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from gossamer.measure.settings import Measure
+from gossamer.methods import DiLoCo, GASLoC, Method
 from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.reproduce.findings import (
     Findings,
@@ -16,8 +18,13 @@ from gossamer.reproduce.findings import (
 from gossamer.reproduce.race import Entrant
 from gossamer.reproduce.text import ALONE, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
+from gossamer.sim.compute import Timing
+from gossamer.sim.network.links import Network
+from gossamer.sim.simulate import simulate
+from gossamer.tasks.toy import PureNoise
 
 _GRAPHS = 500
+_TIMED_ROUNDS = 20
 
 
 def _graphs_table(order: Order) -> list[Findings]:
@@ -58,6 +65,40 @@ def _graphs_table(order: Order) -> list[Findings]:
         f"No entry of the means over {_GRAPHS} rounds is further than {furthest:.2f} from that."
     )
     return [Findings(title, headings, tuple(rows), (remark,))]
+
+
+def _training_percent(method: Method, workers: int, percent: int) -> tuple[float, float]:
+    """Return the percentage of time in training: from the second round on, and of the whole run."""
+    slow = {"worker": workers - 1, "bandwidth": f"{10 * percent}Mbit/s"}
+    history = simulate(
+        method=method,
+        task=PureNoise(1000),
+        workers=workers,
+        rounds=_TIMED_ROUNDS,
+        timing=Timing(step_time=1.0, parameters=93.75e6, payload_dtype="fp32"),
+        network=Network(bandwidth="1Gbit/s", workers=[slow]),
+        measure=Measure(every=0),
+        numerics="none",
+    ).history
+    rounds = [event for event in history if event["kind"] == "round"]
+    trained_s = [event.get("local_steps", method.inner_steps) for event in rounds]
+    first_s, last_s = rounds[0]["time_s"], rounds[-1]["time_s"]
+    settled, whole = sum(trained_s[1:]) / (last_s - first_s), sum(trained_s) / last_s
+    return round(100 * settled, 1), round(100 * whole, 1)
+
+
+def _straggler_table(order: Order) -> list[Findings]:
+    """The time in training with one slow link, in the setting of section 4.2."""
+    rows: list[tuple[str | float | None, ...]] = []
+    for workers, percent in ((4, 10), (8, 10), (8, 20), (8, 2)):
+        row = [_training_percent(DiLoCo(inner_steps=30), workers, percent)[1]]
+        for topology in ("random_ring", "random_pairs"):
+            method = GASLoC(inner_steps=30, topology=topology, local_steps="by_time")
+            row += _training_percent(method, workers, percent)
+        rows.append((workers, f"{percent} %", *row))
+    headings = ("workers", "slow link", "DiLoCo", "2-Peer", "2-Peer, all", "1-Peer", "1-Peer, all")
+    remark = f'From the second round on; "all": over all {_TIMED_ROUNDS} rounds.'
+    return [Findings("Time in training with one slow link, %", headings, tuple(rows), (remark,))]
 
 
 _TWO_PEERS = Contender("GASLoC 2-Peer", "gasloc", OUTER)
@@ -108,6 +149,9 @@ _ONE_STEP = PaperSetting(8, 1, _ONE_STEP_LOSSES, ("measure.every=0",))
 TABLES = (
     PublishedTable(
         "gasloc/graphs", "mean Laplacians of the random graphs", "5 seconds", _graphs_table
+    ),
+    PublishedTable(
+        "gasloc/straggler", "time in training with one slow link", "10 seconds", _straggler_table
     ),
     PublishedTable(
         "gasloc/slow-link",
