@@ -96,6 +96,7 @@ def test_the_largest_values_alone_with_what_was_left_out_later(name: str) -> Non
 @pytest.mark.parametrize("name", ["async_diloco", "decoupled_diloco"])
 def test_a_syncer_is_sent_later_what_was_left_out(name: str) -> None:
     given_ = {"codec": "topk:0.05", "outer_learning_rate": 0.7, "outer_momentum": 0.0}
+    given_ |= {"due_steps": 2} if name == "decoupled_diloco" else {}
     later, never = (
         run(name, rounds=15, error_feedback=feedback, **given_).summary["eval_loss"]
         for feedback in (None, False)

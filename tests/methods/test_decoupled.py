@@ -131,7 +131,7 @@ def test_a_dead_learner_delays_no_merge() -> None:
 
 def test_learners_train_on_while_the_syncer_is_away_and_nothing_merged_is_lost() -> None:
     away = Faults(crashes=(CrashAt(worker=4, start=30.5, return_after=40.0),))
-    method, timing = DecoupledDiLoCo(inner_steps=24), Timing(step_time=1.0)
+    method, timing = DecoupledDiLoCo(inner_steps=24, due_steps=2), Timing(step_time=1.0)
     result = timed(method, timing=timing, faults=away, rounds=8)
     assert result.summary["utilization"] == pytest.approx(1.0, abs=0.01)
     assert result.summary["time_s"] == pytest.approx(192, abs=1)

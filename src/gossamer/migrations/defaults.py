@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
-
-from pydantic import BaseModel
+from typing import Any, TypeVar, cast
 
 from gossamer.migrations.notices import tell
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 
 _FORMER = {"due_steps": 2}  # of Decoupled DiLoCo until 0.3.0; None since
 
@@ -25,4 +23,4 @@ def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
     kept = {name: value for name, value in former if getattr(method, name, value) is None}
     for name, value in kept.items():
         tell(f"the run keeps {name} = {value}, with which it began")
-    return method.model_copy(update=kept) if kept else method
+    return cast(M, cast(Any, method).model_copy(update=kept)) if kept else method
