@@ -107,7 +107,7 @@ def coordinator_of(
         deadline=configuration["deadline_s"],
         **cluster.model_dump(include=set(FoundingSettings.model_fields)),
         configuration=configuration,
-        method=recipe.method,
+        method=method,
         run_id=run_id,
         begin_again=begin_again,
     )
