@@ -14,7 +14,11 @@ from harnesses.processes import Cluster
 
 @pytest.mark.parametrize(
     ("method", "hyperparameters"),
-    [("diloco", {}), ("decoupled_diloco", {"fragments": 2, "due_steps": 1})],
+    [
+        ("diloco", {}),
+        ("decoupled_diloco", {"fragments": 2, "due_steps": 1}),
+        ("decoupled_diloco", {"fragments": 2}),
+    ],
 )
 def test_a_real_run_has_the_same_bits_again(
     cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any]

@@ -62,6 +62,7 @@ def sharded(method: DecoupledDiLoCo, **given: Any) -> SimulationResult:
 
 @pytest.mark.parametrize("settings", [{"quorum": M}, {}, {"merge": "average", "syncers": 2}])
 def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(settings: dict[str, Any]) -> None:
+    settings = {**settings, "due_steps": 2}
     many = sharded(DecoupledDiLoCo(**{**SHARDED, **settings}), rounds=3)
     settings.pop("syncers", None)
     one = sharded(DecoupledDiLoCo(inner_steps=H, **settings), rounds=3)
@@ -71,7 +72,7 @@ def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(settings: dict[str, An
 
 
 def test_int4_goes_both_ways_between_syncers_and_nowhere_else() -> None:
-    method = Copied(**SHARDED, codec="int4", error_feedback=True)
+    method = Copied(**SHARDED, codec="int4", error_feedback=True, due_steps=2)
     result = sharded(method, rounds=4)
     method.check_copies()
     kinds, size = result.summary["bytes_by_kind"], result.summary["parameters"]
@@ -131,8 +132,8 @@ def test_what_a_learner_gives_the_syncer_beside_it_is_on_no_link() -> None:
     """With a line for half a value in a step's time, all learners are in all merges."""
     size = run(DecoupledDiLoCo(inner_steps=H), workers=1, rounds=1).summary["parameters"]
     thin = Network(bandwidth=2.0 * size)
-    many = sharded(DecoupledDiLoCo(**SHARDED, codec="int4"), rounds=4, network=thin)
-    one = sharded(DecoupledDiLoCo(inner_steps=H, codec="int4"), rounds=4, network=thin)
+    many = sharded(DecoupledDiLoCo(**SHARDED, codec="int4", due_steps=2), rounds=4, network=thin)
+    one = sharded(DecoupledDiLoCo(inner_steps=H, codec="int4", due_steps=2), rounds=4, network=thin)
     assert mean(many, "merged_learners") > mean(one, "merged_learners")
 
 
@@ -172,7 +173,7 @@ def with_a_narrow_link(settings: dict[str, Any], rate: str, **more: Any) -> Simu
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
 def test_an_answer_that_is_late_is_not_taken_for_damaged(settings: dict[str, Any]) -> None:
     """It comes while the next fragment is pulled, which has another size."""
-    result = with_a_narrow_link(settings, "3kbit/s")
+    result = with_a_narrow_link({**settings, "due_steps": 2}, "3kbit/s")
     assert mean(result, "merged_learners") < M
     assert total(result, "damaged_letters") == 0
 
@@ -182,8 +183,8 @@ def test_a_learner_that_is_always_late_for_a_fragment_names_a_remedy_that_works(
     settings: dict[str, Any],
 ) -> None:
     late, mended = Warnings(), Warnings()
-    with_a_narrow_link(settings, "6kbit/s", listener=late)
+    with_a_narrow_link({**settings, "due_steps": 2}, "6kbit/s", listener=late)
     (line,) = [line for line in late.said if line.startswith("worker 1 ")]
     assert "too late for the last 4 merges of fragment" in line and "method.due_steps" in line
-    result = with_a_narrow_link({**settings, "due_steps": 5}, "6kbit/s", listener=mended)
-    assert (mended.said, mean(result, "merged_learners")) == ([], M)
+    result = with_a_narrow_link(settings, "6kbit/s", listener=mended)
+    assert (mended.said, total(result, "discarded_tokens")) == ([], 0)

@@ -46,7 +46,7 @@ Syncers     one, or several that divide the fragments. Or, as in the paper, one 
             outer gradients, and hold copies of one state (`gossamer.comm.syncers.shards`).
 
 Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equal speeds
-            itself with one syncer, where several divide the learners and there is no codec
+            itself with one syncer, where several divide the learners, with `due_steps`, no codec
 
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
             by the syncers to each learner and cycle: P values, encoded, and 9 bytes a pull

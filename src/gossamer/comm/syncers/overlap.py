@@ -121,7 +121,9 @@ class OverlappedPulls(Reports):
         while True:
             await self._meanwhile()  # also where one merge follows the other without a wait
             self._advance()
-            if self._reached:
+            # At the start, the nearest learner's first report comes before the others'.
+            is_early = self._now <= _ROUNDS_SILENT * self._schedule.period
+            if self._reached and not (is_early and len(self._reached) < len(self._connected)):
                 self._pull_due()
             waiting = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
             arrived = set(self._ctx.arrived()) if waiting else set()
