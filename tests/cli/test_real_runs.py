@@ -115,7 +115,7 @@ def test_divergence_is_a_typed_failure_with_its_seed(gossamer: Gossamer, folder:
     options = [part for setting in settings for part in ("--set", setting)]
     outcome = gossamer("train", "recipe.toml", *options, "--set", "train.rounds=6", "--out", "o")
     assert outcome.code == 3, outcome.err
-    assert outcome.err.startswith("error: ")
+    assert outcome.err.splitlines()[1].startswith("error: ")  # after the advice on outer values
     assert "seed 5" in outcome.err
     assert "files: o" in outcome.err
     assert "Traceback" not in outcome.err
