@@ -1,0 +1,108 @@
+"""The race's conditions and methods, and the goodput that the simulator predicts for them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import llama
+from sites import MTU, ROUND_TRIP_S
+
+import gossamer as gm
+from gossamer.cluster.transport.growth import CONNECTIONS_MAX
+from gossamer.sim.listener import NullListener
+
+SITES = 4
+INNER_STEPS = 30
+STEP_S = 0.1  # of the fastest sites
+PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
+
+# What choose-a-method.md and own-loop.md tell a user to write, beside H and outer = "auto".
+METHODS: dict[str, dict[str, Any]] = {
+    "diloco": {},
+    "GlobalM1": {},
+    "gasloc": {"local_steps": "by_time"},
+    "decoupled_diloco": {},
+}
+
+
+@dataclass(frozen=True)
+class Condition:
+    """The sites' links, speeds and failures.
+
+    Args:
+        transfer_steps: the time that the model takes on each site's link, in steps.
+        kills: a site, and the time of its SIGKILL as a share of the run of one site alone.
+    """
+
+    transfer_steps: tuple[float, ...]
+    speeds: tuple[float, ...] = (1.0,) * SITES
+    kills: tuple[tuple[int, float], ...] = ()
+
+    @property
+    def mbits(self) -> list[float]:
+        megabits = 32e-6 * llama.make_model(0).num_parameters() / PAYLOAD_SHARE
+        return [round(megabits / (steps * STEP_S), 2) for steps in self.transfer_steps]
+
+
+CONDITIONS = {
+    "slow-links": Condition((15, 15, 15, 15)),
+    "one-slow-link": Condition((3, 3, 3, 30)),
+    "unequal-with-kills": Condition((3, 3, 3, 3), (1, 1, 2 / 3, 1 / 2), ((1, 0.25), (2, 0.6))),
+}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One run of the race."""
+
+    condition: str
+    method: str
+    seed: int
+    rounds: int
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        return {"inner_steps": INNER_STEPS, "outer": "auto", **METHODS[self.method]}
+
+    @property
+    def num_syncers(self) -> int:
+        return gm.build_method(self.method, self.settings).num_syncers
+
+    @property
+    def tokens(self) -> int | None:
+        """Return `train.tokens` where learners end together: as many as `diloco` trains on."""
+        tokens = SITES * self.rounds * INNER_STEPS * llama.TOKENS_PER_STEP
+        return tokens if self.num_syncers else None
+
+    @property
+    def kills(self) -> list[tuple[int, float]]:
+        """Return each killed site, and the seconds from the run's first step to its kill."""
+        alone_s = self.rounds * INNER_STEPS * STEP_S
+        return [(site, share * alone_s) for site, share in CONDITIONS[self.condition].kills]
+
+
+def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
+    """Simulate a run's times. Of the real run it knows only how long Python took to restart."""
+    condition = CONDITIONS[entry.condition]
+    mbits = condition.mbits + [sum(condition.mbits)] * entry.num_syncers
+    links = [
+        {"worker": index, "bandwidth": f"{mbit * PAYLOAD_SHARE}Mbit/s"}
+        for index, mbit in enumerate(mbits)
+    ]
+    crashes = [
+        {"worker": site, "start": start_s, "return_after": away_s}
+        for (site, start_s), away_s in zip(entry.kills, restarts_s, strict=True)
+    ]
+    result = gm.simulate(
+        method=gm.build_method(entry.method, entry.settings),
+        task=llama.Task(),
+        training=gm.Training(workers=SITES, rounds=entry.rounds, tokens=entry.tokens),
+        network=gm.Network(latency=ROUND_TRIP_S / 2, workers=links, connections=CONNECTIONS_MAX),
+        timing=gm.Timing(step_time=STEP_S, speeds=condition.speeds),
+        faults=gm.Faults(crashes=crashes),
+        seed=entry.seed,
+        numerics="none",
+        listener=NullListener(),
+    )
+    return result.summary["goodput"]
