@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -80,6 +81,7 @@ def coordinator_of(
     listen: str | None = None,
     run_id: str | None = None,
     begin_again: bool = False,
+    say: Callable[[str], None] = print_note,
 ) -> CoordinatorSettings:
     """Return the settings of a recipe's coordinator; resolve and print its outer values.
 
@@ -89,6 +91,7 @@ def coordinator_of(
         listen: HOST:PORT; None: the recipe's.
         run_id: of a run to resume from its workers' checkpoints.
         begin_again: with a new run, whatever the store or the workers hold.
+        say: gets the line about the outer values of a new run.
     """
     cluster = recipe.cluster
     stored = None if begin_again else _stored_method(store)
@@ -96,7 +99,7 @@ def coordinator_of(
         configuration = {**configuration, "method": method.identity()}
     is_new = stored is None and run_id is None
     if is_new and (note := outer_note(recipe.method, recipe.train.workers, recipe.train.rounds)):
-        print_note(note)
+        say(note)
     return CoordinatorSettings(
         listen=listen or cluster.fixed_coordinator,
         store=store,
