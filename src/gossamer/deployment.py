@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,7 +15,6 @@ from gossamer.membership.spec import DEADLINE_S, SharedSettings
 from gossamer.methods.auto_outer import outer_note
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values
 from gossamer.utils.files import digest_of_files
-from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials
@@ -81,9 +79,8 @@ def coordinator_of(
     listen: str | None = None,
     run_id: str | None = None,
     begin_again: bool = False,
-    say: Callable[[str], None] = print_note,
 ) -> CoordinatorSettings:
-    """Return the settings of a recipe's coordinator; resolve and print its outer values.
+    """Return the settings of a recipe's coordinator, with its outer values resolved.
 
     Args:
         configuration: the job's, which every worker's must equal.
@@ -91,15 +88,13 @@ def coordinator_of(
         listen: HOST:PORT; None: the recipe's.
         run_id: of a run to resume from its workers' checkpoints.
         begin_again: with a new run, whatever the store or the workers hold.
-        say: gets the line about the outer values of a new run.
     """
     cluster = recipe.cluster
     stored = None if begin_again else _stored_method(store)
     if (method := with_outer_values(recipe, stored).method) is not recipe.method:
         configuration = {**configuration, "method": method.identity()}
     is_new = stored is None and run_id is None
-    if is_new and (note := outer_note(recipe.method, recipe.train.workers, recipe.train.rounds)):
-        say(note)
+    note = outer_note(recipe.method, recipe.train.workers, recipe.train.rounds) if is_new else None
     return CoordinatorSettings(
         listen=listen or cluster.fixed_coordinator,
         store=store,
@@ -113,6 +108,7 @@ def coordinator_of(
         method=method,
         run_id=run_id,
         begin_again=begin_again,
+        note=note,
     )
 
 

@@ -105,7 +105,8 @@ def test_a_coordinator_keeps_its_values_and_a_loop_takes_them(tmp_path: Path) ->
     larger = of_user_loops("diloco:inner_steps=2,outer=auto", 4, 50, [], allowed=(), base=tmp_path)
     store = tmp_path / "run.sqlite"
     assert coordinator_of(*larger, store=store).configuration["method"] == first.identity()
-    assert coordinator_of(*larger, store=store, begin_again=True).outer == outer_rule(4, 50, 2)
+    new = coordinator_of(*larger, store=store, begin_again=True)
+    assert new.outer == outer_rule(4, 50, 2) and str(new.outer) in new.note
 
 
 def test_a_loop_is_warned_if_a_new_store_changes_its_values(tmp_path: Path) -> None:

@@ -120,6 +120,7 @@ class CoordinatorSettings(FoundingSettings):
         default=False,
         description="begin a new run from round 0, even if the store or the workers have another",
     )
+    note: str | None = Field(default=None, description="line for the user, once it listens")
 
     @property
     def keepalive_s(self) -> float:

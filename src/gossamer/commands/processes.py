@@ -158,9 +158,8 @@ def coordinator(
 
     allow_many_sockets()
     loaded, configuration = _coordinated(recipe, method, workers, rounds, changes or [])
-    notes: list[str] = []  # for later, as scripts read the address from the first line
     settings = coordinator_of(
-        loaded, configuration, store=store, listen=listen, begin_again=begin_again, say=notes.append
+        loaded, configuration, store=store, listen=listen, begin_again=begin_again
     )
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
@@ -169,8 +168,8 @@ def coordinator(
         print_note(f"coordinator at {address}")
         if recipe is not None:
             print_note(f"a worker joins with: {_worker_command(recipe, address, changes, certs)}")
-        for note in notes:
-            print_note(note)
+        if settings.note:
+            print_note(settings.note)
 
     listener = partial(_print_coordinator_event, name)
     serving = partial(

@@ -111,6 +111,8 @@ class Session(ABC):
         )
         try:
             address = reachable(await self._coordinator.start())
+            if self._settings.note:
+                self._view.say(self._settings.note)
             self._supervisor = Supervisor(
                 self._resources.starter(lambda peer_id: self._program(peer_id, address), address),
                 range(self._settings.workers + self._settings.syncers),
