@@ -64,19 +64,23 @@ class Race:
             self.add(key | {"loss": round(llama.held_out_loss(training.model), 4)})
         return self.find(key)["loss"]
 
-    def measure(self, entries: list[Entry], together: int) -> list[Row]:
-        """Return the entries' rows, after running those that are missing."""
+    def measure(self, entries: list[Entry], together: int) -> None:
+        """Run the entries that are missing, in batches whose processes all start at one time."""
         new = [entry for entry in entries if not self.find(asdict(entry))]
         if new and (reason := missing()):
             sys.exit(f"the race {reason}")
+        for first in range(0, len(new), together):
+            self._run_at_once(new[first : first + together])
+
+    def _run_at_once(self, new: list[Entry]) -> None:
         folders = [self.folder / f"{one.condition}-{one.method}-{one.seed}" for one in new]
-        with ThreadPoolExecutor(together) as pool:
+        with ThreadPoolExecutor(len(new)) as pool:
             restarts = list(pool.map(real_runs.run, new, [self.learning_rate] * len(new), folders))
         for entry, folder, restarts_s in zip(new, folders, restarts, strict=True):
             predicted = round(predicted_goodput(entry, restarts_s), 3)
             row = asdict(entry) | {"predicted": predicted, "restarts_s": restarts_s}
             self.add(row | real_runs.figures(entry, folder))
-        return [self.find(asdict(entry)) for entry in entries]
+            print(f"done: {folder}", file=sys.stderr)
 
 
 def time_to(target: float, curve: list[tuple[float, float]]) -> str:
@@ -100,6 +104,9 @@ def race_on_text(options: argparse.Namespace, conditions: list[str]) -> None:
     """Run the methods in each condition, and print a row for each."""
     race = Race(options.folder, options.results or options.folder / "race.jsonl", options.rounds)
     targets = [race.alone(seed, race.learning_rate) for seed in options.seeds]
+    for method in options.methods:
+        runs = product(options.seeds, conditions)
+        race.measure([Entry(c, method, seed, options.rounds) for seed, c in runs], options.together)
     print(f"All have the learning rate that is best for one site, {race.learning_rate:g}.\n")
     headings = ["condition", "method", "goodput", "predicted", "seconds to the target, by seed"]
     show(*headings, "seconds in all", "final loss")
@@ -108,7 +115,7 @@ def race_on_text(options: argparse.Namespace, conditions: list[str]) -> None:
     show("", "one site alone", "100%", "", alone_s, alone_s, interval(targets))
     for condition, method in product(conditions, options.methods):
         entries = [Entry(condition, method, seed, options.rounds) for seed in options.seeds]
-        rows = race.measure(entries, options.together)
+        rows = [race.find(asdict(entry)) for entry in entries]
         curves = [row["curve"] for row in rows]
         show(
             condition,
@@ -131,7 +138,7 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--together", type=int, default=1, help="seeds that run at once")
+    parser.add_argument("--together", type=int, default=1, help="runs of a method at one time")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that namespaces are removed
     torch.set_num_threads(1)

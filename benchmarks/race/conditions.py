@@ -14,7 +14,7 @@ from gossamer.sim.listener import NullListener
 
 SITES = 4
 INNER_STEPS = 30
-STEP_S = 0.1  # of the fastest sites
+STEP_S = 0.2  # of the fastest sites
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
 # What choose-a-method.md and own-loop.md tell a user to write, beside H and outer = "auto".
