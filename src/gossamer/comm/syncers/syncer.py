@@ -85,7 +85,9 @@ class SyncerFragments:
             if rule.beside
             else ByFragment(ctx, state, rule)
         )
-        self._tally = Tally(ctx, state.trained) if ctx.tokens is not None else None
+        self._tally = None
+        if ctx.tokens is not None:
+            self._tally = Tally(ctx, state.trained, tells_all=rule.due_steps is not None)
         known = state.reports if ctx.continues else {}
         self._reports = (
             OverlappedPulls(

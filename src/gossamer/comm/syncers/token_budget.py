@@ -2,7 +2,7 @@
 
 With `[train] tokens` a run ends when its learners have trained on so many tokens together, however
 many learners there are and however many steps each does. Learners report to the syncers after each
-step what they have trained on since they came; each syncer adds that up, and broadcasts the sum.
+step what they have trained on since they came; each syncer adds that up, and answers with the sum.
 Learners do not wait for the sum: one that receives it late trains a little longer. One that
 receives none for long estimates it, so that its rounds end, and it can be saved and stopped.
 """
@@ -98,10 +98,15 @@ class Tally:
     Args:
         trained: tokens by learner, those of learners that are gone under a name of their own. Kept
             up to date, so that a syncer which saves it resumes with it.
+        tells_all: each new total goes to all learners, as with `due_steps`. Otherwise only one that
+            ends a round does, and the others answer reports: M letters in a step, not M squared.
     """
 
-    def __init__(self, ctx: LetterContext, trained: dict[str, int]) -> None:
+    def __init__(
+        self, ctx: LetterContext, trained: dict[str, int], *, tells_all: bool = True
+    ) -> None:
         self._ctx = ctx
+        self._tells_all = tells_all
         self._trained = trained
         self._told = sum(trained.values()) if ctx.continues else 0
         self._at_least = 0
@@ -111,12 +116,13 @@ class Tally:
         self._at_least = max(self._at_least, total)
 
     def update(self) -> None:
-        """Read the learners' reports, and broadcast the total if it has grown."""
+        """Read the learners' reports, and send the total if it has grown."""
         ctx = self._ctx
         trained = self._trained
         connected = {str(learner): learner for learner in ctx.connected()}  # JSON has no numbers
         for name in [name for name in trained if name != _LEFT and name not in connected]:
             self._close(name)
+        reporters = []
         for name, learner in connected.items():
             letter = newest(ctx, learner, "trained", numbers=1)
             if letter is None:
@@ -124,15 +130,21 @@ class Tally:
             if letter.note[0] < trained.get(name, 0):  # it has left, and is back already
                 self._close(name)
             trained[name] = letter.note[0]
+            reporters.append(learner)
         total = sum(trained.values())
         # When all that are here have reported theirs, the rest is of learners that are gone.
         if total < self._at_least and connected.keys() <= trained.keys():
             trained[_LEFT] = trained.get(_LEFT, 0) + self._at_least - total
             total = self._at_least
         if total > self._told:
+            is_for_all = self._tells_all or self._rounds_in(total) > self._rounds_in(self._told)
             self._told = total
-            for learner in connected.values():
+            for learner in connected.values() if is_for_all else reporters:
                 ctx.post(learner, "total", NOTHING, step=total, note=(total,), traffic=CONTROL)
+
+    def _rounds_in(self, total: int) -> float:
+        assert self._ctx.tokens is not None
+        return total * self._ctx.num_rounds // self._ctx.tokens
 
     def _close(self, name: str) -> None:
         self._trained[_LEFT] = self._trained.get(_LEFT, 0) + self._trained.pop(name)
