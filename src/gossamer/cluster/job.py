@@ -70,6 +70,8 @@ class PartsEngine(Protocol):
 
     copies_parameters: bool
     """False if the model's tensors are views of the flat vector after all."""
+    loop_s: float
+    """The time of the last training, without the copies and checks before and after its steps."""
 
     def begin_method(self) -> None:
         """Note that the flat vector has the values to continue with, whatever the model has."""

@@ -122,7 +122,7 @@ class Progress(Activity):
         self._moved = 0
         self._letter_waits = 0
         self.sums = RoundSums(rounds=0)
-        self.aside_s = 0.0  # of the training time, in which a user's loop did other work
+        self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
         self._aside_before_s = 0.0  # at the last boundary
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
 

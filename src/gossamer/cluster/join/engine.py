@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -132,6 +133,8 @@ class UserEngine:
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's first process
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
         """Counts copies from and to the model as progress; set on a site's first process."""
+        self.loop_s = 0.0
+        self._turn_began_s = 0.0
         self._on_step: Callable[[], None] = lambda: None
         self._left = 0  # steps that the user has yet to do in this turn
         self._is_stopped = False  # no more steps are wanted in this turn
@@ -421,6 +424,7 @@ class UserEngine:
                 self.rounds_completed = command.rounds_completed
                 with self.copying():
                     self._begin_turn(command)
+                self._turn_began_s = time.monotonic()
                 return True
             if command.what == "refresh":
                 with self.copying():
@@ -544,6 +548,7 @@ class UserEngine:
         loss, num_samples, num_overwritten = self.site.sum(
             [float(self._loss_sum), self._num_samples, self._is_overwritten]
         )
+        self.loop_s = time.monotonic() - self._turn_began_s  # reading the loss awaits the device
         num_samples = math.ceil(num_samples / self.ranks_per_batch)
         if self.length and (warning := self._tokens.add(self.length, self._num_steps, num_samples)):
             self._warnings.append(warning)
@@ -586,6 +591,8 @@ class UserEngine:
         is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
         if check.is_over or (check.awaits_steps and is_of_others):
             return
+        if self._num_steps == 1 and not (self._in_parts or check.awaits_steps):
+            return  # the next turn would begin it again before its second step
         # A few values may return to their old ones by chance.
         is_enough = (
             sum(self.layout.slots[index].numel for index in slots) >= SAMPLED * self.site.size

@@ -289,10 +289,14 @@ class ThreadTrainer:
         """Run numerics in the training thread, and count their time as training."""
         started = self._progress.trains_since_ns = time.monotonic_ns()
         try:
-            return await self._in_thread(work)
+            result = await self._in_thread(work)
         finally:
-            self._progress.train_ns += time.monotonic_ns() - started
+            taken_ns = time.monotonic_ns() - started
+            self._progress.train_ns += taken_ns
             self._progress.trains_since_ns = None
+        if self._parts is not None:  # Gossamer's own work around a user's steps is no goodput
+            self._progress.aside_s += max(0.0, taken_ns / 1e9 - self._parts.loop_s)
+        return result
 
     def _pacer(self) -> Callable[[], None]:
         """Return the callback after each step, which counts progress, paces and stops training."""

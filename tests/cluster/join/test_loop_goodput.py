@@ -1,0 +1,33 @@
+"""The goodput of a user's loop, against the loop's own clock."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import torch
+
+import gossamer as gm
+from harnesses.joining import coordinator
+
+
+def test_copies_from_and_to_the_model_are_no_goodput(tmp_path: Path) -> None:
+    method = gm.DiLoCo(inner_steps=2)
+    model = torch.nn.Linear(2, 2)
+    copies_s = []
+
+    def slow_copies() -> dict[str, torch.Tensor]:
+        copies_s.append(0.05)
+        time.sleep(copies_s[-1])
+        return {}
+
+    with (
+        coordinator(tmp_path, method, workers=1, rounds=3) as address,
+        gm.join(address, method=method, model=model, master_weights=slow_copies) as run,
+    ):
+        while not run.over:
+            time.sleep(0.02)
+            run.step(1.0)
+    useful_s = run.summary["goodput"] * run.summary["time_s"]
+    assert len(copies_s) >= 6  # before and after each round
+    assert 5 * 0.02 < useful_s < run.summary["train_time_s"] - sum(copies_s[:5])
