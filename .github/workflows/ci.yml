@@ -42,6 +42,21 @@ jobs:
           --resolution ${{ matrix.dependencies == 'lowest' && 'lowest-direct' || 'highest' }}
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
 
+  macos:
+    name: macOS
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - uses: astral-sh/setup-uv@v7
+      - run: uv pip install --editable '.[dev]'
+      - run: gossamer doctor
+      - run: gossamer launch cluster --workers 2 --rounds 3
+      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder -m 'not processes'
+
   check:
     name: Lint, types, documentation, package
     runs-on: ubuntu-latest
@@ -65,3 +80,31 @@ jobs:
         with:
           name: documentation
           path: build/docs/site
+
+  # Without a checkout, so that a file that the wheel lacks is not found in the sources.
+  wheel:
+    name: Install and run the wheel
+    needs: check
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: package
+          path: dist
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v7
+      - name: Without extras
+        run: |
+          uv pip install dist/*.whl
+          gossamer doctor
+          gossamer train digits --out runs/digits
+      - name: With real processes and reports
+        run: |
+          wheels=(dist/*.whl)
+          uv pip install "${wheels[0]}[cluster,plot]"
+          gossamer launch cluster --workers 2 --rounds 3 --out runs/cluster
+          gossamer report runs/cluster --out report.html
+          test -s report.html

@@ -1,0 +1,39 @@
+name: Stress
+
+on:
+  schedule:
+    - cron: "17 3 * * 1" # Mondays
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  UV_SYSTEM_PYTHON: "1"
+  UV_TORCH_BACKEND: cpu # saves gigabytes
+
+jobs:
+  stress:
+    name: ${{ matrix.check }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        # Shorter forms of the checks in docs/explanation/failures.md.
+        check:
+          - fault_plans.py --seeds 0-1999
+          - fault_plans.py --seeds 0-499 --slow
+          - fault_plans.py --seeds 0-499 --faulty
+          - decoupled_soak.py plans --seeds 300
+          - kill_everything.py --method diloco --kills 50
+          - kill_everything.py --method decoupled_diloco --kills 50
+          - soak.py --rounds 1000 --kill-every 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v7
+      - run: uv pip install --editable '.[dev]'
+      - run: python tests/stress/${{ matrix.check }}
