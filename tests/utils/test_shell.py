@@ -85,7 +85,11 @@ def extras() -> dict[str, list[str]]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     found: dict[str, list[str]] = project["optional-dependencies"]
     inner = {f"gossamer[{name}]": packages for name, packages in found.items()}
-    return {n: [p for q in packages for p in inner.get(q, [q])] for n, packages in found.items()}
+
+    def expanded(packages: list[str]) -> list[str]:
+        return [p for q in packages for p in (expanded(inner[q]) if q in inner else [q])]
+
+    return {name: expanded(packages) for name, packages in found.items()}
 
 
 @pytest.mark.processes
