@@ -99,22 +99,27 @@ def test_functions_fit_a_screen() -> None:
 
 
 def repeated_classes(sources: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
-    """Class names that are defined more than once, each with its files."""
+    """Class names that are defined more than once in one package, each with its files."""
     files = defaultdict(list)
     for source, name in sources:
         for node in ast.walk(parsed(source)):
             if isinstance(node, ast.ClassDef):
-                files[node.name].append(name)
+                files[(Path(name).parent / node.name).as_posix()].append(name)
     return {name: places for name, places in files.items() if len(places) > 1}
 
 
-def test_a_class_name_has_one_meaning() -> None:
+def test_a_class_name_has_one_meaning_in_its_package() -> None:
     assert repeated_classes(each_source()) == {}
 
 
 def test_a_repeated_class_name_is_seen() -> None:
     sources = [("class A: ...", "a.py"), ("class B:\n    class A: ...", "b.py")]
     assert repeated_classes(sources) == {"A": ["a.py", "b.py"]}
+
+
+def test_a_class_name_may_repeat_in_another_package() -> None:
+    sources = [("class A: ...", name) for name in ("a.py", "p/a.py", "p/b.py", "p/q/a.py")]
+    assert repeated_classes(sources) == {"p/A": ["p/a.py", "p/b.py"]}
 
 
 def test_nothing_catches_everything() -> None:
