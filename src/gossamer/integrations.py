@@ -307,7 +307,7 @@ class LightningCallback:
     ) -> None:
         """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
         self._pause.close()
-        tokens = _tokens(batch)  # some methods weigh workers by the count
+        tokens = _tokens(batch)  # some methods weight workers by the count
         self._num_samples += (_batch_size(batch) or 1) if tokens is None else int(tokens)
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):  # Lightning has divided it

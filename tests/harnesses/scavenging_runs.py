@@ -91,7 +91,7 @@ def come_and_go(run: Cluster) -> dict[str, Any]:
     for place in leaving:
         drain(run, place)
     for place in leaving:
-        assert "ended in order" in everybody[place].wait("error")["message"]
+        assert "shut down" in everybody[place].wait("error")["message"]
     goes_on([process for place, process in everybody.items() if place not in leaving])
     drain(run, None)
     for process in (*everybody.values(), syncer):

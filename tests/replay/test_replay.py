@@ -208,10 +208,8 @@ def test_a_replay_ends_after_any_round(run: Path) -> None:
 def test_a_worker_that_was_told_to_leave_is_replayed_to_its_last_boundary(run: Path) -> None:
     parameters = simulated(job_of("diloco"), Faults(leaves=[LeaveAt(worker=1, start=0.25)]))
     taped = TapedRun(read_tapes(run))
-    assert (
-        "worker 1 begins with the parameters of the seed, and ends in order after 3 rounds"
-        in taped.happenings()
-    )
+    facts = ("worker 1 begins", "the seed", "shuts down", "after 3 rounds")
+    assert any(all(fact in line for fact in facts) for line in taped.happenings())
     left = replayed(run, job_of("diloco"))[1]
     assert (left.completed, left.differs_at) == (3, None)
     assert torch.equal(left.vectors[0], parameters[1])

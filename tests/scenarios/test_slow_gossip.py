@@ -210,7 +210,7 @@ def test_a_stop_does_not_make_a_worker_that_is_behind_catch_up_alone() -> None:
         leaves=[LeaveAt(worker=worker, start=80) for worker in range(3)],
     )
     timing = Timing(step_time=1, speeds=(1, 1, 0.15))
-    with pytest.raises(RunFailed, match="ended in order"):
+    with pytest.raises(RunFailed, match="shut down"):
         simulated("gasloc", workers=3, rounds=50, timing=timing, faults=faults, listener=Ends())
     assert ends[0] == ends[1] >= 10 and ends[2] <= 4  # a round of it takes 30 s
 

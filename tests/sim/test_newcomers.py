@@ -66,11 +66,9 @@ def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
     assert {share.learner for share in method.accounts.shares} == set(rounds)
     assert result.summary["lost"] == []
     ended = {e["worker"]: e["reason"] for e in result.history if e["kind"] == "lost"}
-    assert ended == {
-        1: "ended in order after 6 rounds",
-        5: "ended in order after 7 rounds",
-        6: "ended in order after 8 rounds",
-    }
+    assert set(ended) == {1, 5, 6}
+    for worker, count in {1: 6, 5: 7, 6: 8}.items():
+        assert "shut down" in ended[worker] and f"after {count} rounds" in ended[worker]
 
 
 def test_a_newcomer_replays_what_was_merged_while_its_state_was_on_the_way() -> None:

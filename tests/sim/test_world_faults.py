@@ -135,7 +135,7 @@ def test_random_crashes_do_not_keep_a_run_going_whose_state_is_lost():
 
 def test_all_leaving_in_order_is_the_same_typed_failure():
     faults = Faults(leaves=[LeaveAt(worker=w, start=5.0 + w) for w in range(4)])
-    with pytest.raises(RunFailed, match=r"all workers are lost .* ended in order after"):
+    with pytest.raises(RunFailed, match=r"all workers are lost .* shut down .*after"):
         run(DiLoCo(inner_steps=4), faults=faults)
 
 
@@ -154,7 +154,7 @@ def test_a_worker_that_is_told_to_leave_before_it_has_a_state_leaves_at_once(bac
     )
     assert result.workers == (0, 1, 3)
     _, left = (event for event in result.history if event["kind"] == "lost")
-    assert left["reason"] == "ended in order, before it had anything to do"
+    assert "shut down" in left["reason"] and "before it had anything" in left["reason"]
     assert told < left["time_s"] < told + 1
     assert [lost["cause"] for lost in result.summary["lost"]] == ["crash"]
 
@@ -170,7 +170,7 @@ def test_a_slow_worker_that_leaves_is_in_the_report_of_its_last_round():
     assert sorted(event["round"] for event in rounds) == [*range(1, 9)]
     ended = next(event["reason"] for event in result.history if event["kind"] == "lost")
     workers = {event["round"]: event["workers"] for event in rounds}
-    assert ended == "ended in order after 3 rounds"
+    assert "shut down" in ended and "after 3 rounds" in ended
     assert [workers[index] for index in range(1, 9)] == [4, 4, 4, 3, 3, 3, 3, 3]
 
 

@@ -34,7 +34,7 @@ from gossamer.utils.stored_tensors import StoredTensors, read_values
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")
 _ALL = slice(None)
-_FILES = 16  # of a site's model; the first process holds the weights of one at a time
+_FILES = 16  # of a site's model; rank 0 holds the weights of one at a time
 _FILE_BYTES_MIN, _FILE_BYTES_MAX = 16 << 20, 2 << 30
 _log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ With mean m and standard deviation s of a tensor's entries, the code of one is
 | the codes, with quantisation | 1/4 |
 
 The format depends on the tensors' shapes, so it is no `Codec`. Vectors are read and written in
-blocks of whole chunks. A site's first process gathers one block at a time, and holds the payloads.
+blocks of whole chunks. A site's rank 0 gathers one block at a time, and holds the payloads.
 
 Source: A. Sarfi et al., "Communication Efficient LLM Pre-training with SparseLoCo", 2025,
 arXiv:2508.15706, and the authors' code.

@@ -211,7 +211,7 @@ class Context(Outlet, Protocol):
         """
 
     def bytes_ahead(self) -> int:
-        """Return how many bytes an average should have under way to keep its lines full.
+        """Return how many bytes an average should have under way to keep its links full.
 
         It follows what the transport has measured, and changes no result. In simulations it is 0.
         """

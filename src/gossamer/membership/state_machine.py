@@ -13,7 +13,7 @@ The rules:
   then. The others are notified.
 - A worker that waits for its peers may do so for longer than the deadline, as they may train for
   longer. If all wait for each other, one of them is evicted.
-- Two workers that cannot reach each other block an average over all. One of them is evicted, and
+- Two workers that cannot reach each other block an all-reduce. One of them is evicted, and
   comes back when they can (`eviction`).
 - A faulty worker blocks it too. It is evicted when half of all blame it, or the others have waited
   for its messages for a few deadlines.

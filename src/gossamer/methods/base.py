@@ -220,7 +220,7 @@ class Method(Settings):
 
     @property
     def weighs_by_samples(self) -> bool:
-        """Return whether merges weigh workers by the tokens or samples that their steps report."""
+        """Return whether merges weight workers by the tokens or samples that their steps report."""
         return False
 
     def init_syncer(self, replica: Replica, num_workers: int) -> MethodState:
@@ -294,7 +294,7 @@ class Method(Settings):
     def workers_agree(self) -> bool:
         """Return whether all workers hold the same model after the last round, whatever fails.
 
-        If not, a run with `gm.join` ends with an average over all of them.
+        If not, a run with `gm.join` ends with an all-reduce.
         """
         return False
 

@@ -13,7 +13,7 @@ Symbols     paper    here                  unit / shape     default  where the d
             H        inner_steps           inner steps      100      not published for this use
             theta_i  replica.parameters    fp32 [P]         -        -
 
-Departures  The inner optimizer is the recipe's (AdamW as well as SGD); its moments stay local.
+Departures  The inner optimizer is the recipe's (AdamW as well as SGD); its state stays local.
 
 Reduces to  minibatch SGD with M times the batch, when H = 1 and the inner optimizer is SGD
 

@@ -60,7 +60,7 @@ def refuse_simulated(recipe: Recipe) -> None:
     if recipe.method.moments_are_shared and moments != "donor":
         raise ConfigError(
             f"faults.rejoin_moments: {moments!r} would be ignored, as with {recipe.method.name} "
-            f'all workers have the same moments; leave it out, or "donor"'
+            f'all workers have the same optimizer state; leave it out, or "donor"'
         )
 
 

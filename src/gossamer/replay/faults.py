@@ -22,7 +22,7 @@ _STARTS = {
     "donor": "joins at round {round} with the state of worker {donor}",
     "learners": "begins with its learners' parameters",
 }
-_LEFT = {"stopped": "is stopped", "Interrupted": "ends in order"}
+_LEFT = {"stopped": "is stopped", "Interrupted": "shuts down gracefully"}
 _ENDS = {FINISHED: "finishes", **_LEFT}
 
 

@@ -125,7 +125,7 @@ class Participant(ABC):
             view = self._newest_view()
             entry = view.entry(self.peer_id)
             if self.peer_id in view.leaving and (entry is None or entry.start != "over"):
-                raise Interrupted("ended in order, before it had anything to do")
+                raise Interrupted("shut down gracefully, before it had anything to do")
             decided = entry is not None and entry.start != "wait"
             if entry is not None and decided and entry.incarnation == self.incarnation:
                 return entry
@@ -175,7 +175,7 @@ class Participant(ABC):
                 self._was_evicted = True
                 self._emit("out_of_sync", {"reason": str(error)})
                 if self._saves_and_ends or self.peer_id in self._newest_view().leaving:
-                    raise Interrupted("evicted before it could end in order") from None
+                    raise Interrupted("evicted before it could shut down gracefully") from None
                 await self._leave(error)  # a coordinator without its store does not know it
                 await self._idle()
                 self.progress.lose_round()

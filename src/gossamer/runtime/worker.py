@@ -148,7 +148,7 @@ class Worker(Participant):
         return () if self._ctx is None else tuple(self._ctx.left_out)
 
     def _is_last(self, state: MethodState) -> bool:
-        """Return whether this worker ends in order at this boundary, before the run's end."""
+        """Return whether this worker shuts down at this boundary, before the run's end."""
         assert self._ctx is not None
         index, view = state.rounds_completed, self._newest_view()
         # The rounds that it lacks would be trained alone. In a resumed run it gets a state.
@@ -163,7 +163,7 @@ class Worker(Participant):
     async def _end_in_order(self, state: MethodState) -> Interrupted:
         """Finish sending, and return the error with which a drained worker ends."""
         await self._settle()
-        return Interrupted(f"ended in order after {state.rounds_completed} rounds")
+        return Interrupted(f"shut down gracefully after {state.rounds_completed} rounds")
 
     async def _at_boundary(self, ctx: Context, state: MethodState) -> None:
         """Send the state between two rounds to joiners.

@@ -1,6 +1,6 @@
-"""Tensors whose values lie on the ranks of a site, and which its first process computes with.
+"""Tensors whose values lie on the ranks of a site, and which its rank 0 computes with.
 
-A site's first process runs the method, unchanged. Its vectors are `ShardedTensor`s: handles without
+A site's rank 0 runs the method, unchanged. Its vectors are `ShardedTensor`s: handles without
 values. Each operation on a handle is sent to all ranks, and each does it on its own ranges. So a
 site has one lease, one vote and one view, and no process holds the whole model.
 

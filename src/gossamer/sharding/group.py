@@ -1,7 +1,7 @@
 """The ranks of a site as one machine: the first calls a function, and all of them run it.
 
 A call is a line of JSON to each rank, and a line back. Calls are serial, so operations take effect
-in the order in which the first process has made them. Only `ShardGroup.move` communicates within a
+in the order in which rank 0 has made them. Only `ShardGroup.move` communicates within a
 call, and it allocates nothing on the host: a function that fails on one rank leaves none waiting.
 """
 
@@ -57,7 +57,7 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 def _function(name: str) -> Callable[..., Any]:
     if name not in _FUNCTIONS and name.startswith("gossamer."):
-        importlib.import_module(name.partition(":")[0])  # only the first process has needed it
+        importlib.import_module(name.partition(":")[0])  # only rank 0 has needed it
     return _FUNCTIONS[name]
 
 
@@ -248,7 +248,7 @@ class ShardGroup:
             for rank in range(1, self.size):
                 with suppress(RuntimeError):  # that one has ended, and the others still wait
                     self._backend.send([_frame(b"")], rank, _LINE).wait()
-            self._failure = self._failure or _ended("its first process has left the run")
+            self._failure = self._failure or _ended("its rank 0 has left the run")
             self._backend = None
 
     # --------------------------------------------------------------------------- on the other ranks

@@ -2,7 +2,7 @@
 
 Views cost nothing. Pointwise operations, `cat` and reductions of all elements run on the ranks,
 after operands with another placement were moved. Plain tensors may be operands too. Any other
-operation gathers its operands in the first process, with a warning if they are large.
+operation gathers its operands in rank 0, with a warning if they are large.
 """
 
 from __future__ import annotations
@@ -296,7 +296,7 @@ def _in_first_process(op: OpOverload, named: dict[str, Any]) -> Any:
 def _warn_of_gathering(name: str) -> None:
     _log.warning(
         "the method uses the operation %r, which the ranks of a site cannot do each on its own "
-        "range; the first process gathers the whole vector for it, and needs that memory",
+        "range; rank 0 gathers the whole vector for it, and needs that memory",
         name,
     )
 

@@ -62,7 +62,7 @@ def _units_of(task: Task, training: Training) -> tuple[str, int]:
     """Return the unit in which training is counted, and how many a whole batch has."""
     if isinstance(task, Counts):
         return task.unit, task.units_per_batch
-    if training.batch_sizes is not None:  # merges weigh workers by these counts
+    if training.batch_sizes is not None:  # merges weight workers by these counts
         return "samples", training.batch_size
     return "batches", 1
 

@@ -2,7 +2,7 @@
 
 That is its `state`, with entries of parameters and others; the values in its groups and the numbers
 in its attributes that have changed; tensors of parameters in its attributes; and all of this for
-the optimizers that it wraps. Points in weight space come with the weights that they belong to.
+the optimizers that it wraps. Copies of the weights come with the weights that they belong to.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds an optimizer's points in weight space, and moves them when a method moves the weights.
+"""Finds an optimizer's copies of the weights, and moves them when a method moves the weights.
 
 Lookahead's slow weights, Schedule-Free's `z`, MADGRAD's `x0` and master copies are such points. If
 they stayed behind, the optimizer would pull the weights back to them and undo the outer step. They

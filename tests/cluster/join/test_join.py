@@ -283,7 +283,7 @@ def test_a_program_that_is_stopped_exits_with_130_and_without_a_traceback(
         while run.step():
             pass
     assert isinstance(caught.value, SystemExit) and caught.value.code == 130
-    assert "ended in order" in caplog.text
+    assert "shut down" in caplog.text
 
 
 @pytest.mark.parametrize("are_equal", [True, False])

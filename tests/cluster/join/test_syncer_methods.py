@@ -198,7 +198,7 @@ def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
 def test_a_step_without_its_samples_is_refused() -> None:
     run = gm.join("127.0.0.1:1", method=gm.DecoupledDiLoCo(), model=nn.Linear(2, 1))
     for given in ({}, {"num_samples": -1}):
-        with pytest.raises(ConfigError, match=r"^run.step: decoupled_diloco weighs .*num_samples="):
+        with pytest.raises(ConfigError, match=r"^run.step: decoupled_diloco .*num_samples="):
             run.step(0.0, **given)
 
 

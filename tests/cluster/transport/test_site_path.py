@@ -197,7 +197,7 @@ async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
             assert same_bits(await passed(site, single, site.vector(), tag), VALUES)
         (warning,) = site.warnings
         cause = {"a port": "firewall", "a certificate": "ca.pem", "an address": "several machines"}
-        assert cause[lack] in warning and "through this site's first process" in warning
+        assert cause[lack] in warning and "site's rank 0" in warning
         assert site.transport.counters.retries == single.transport.counters.retries == 1
 
 

@@ -146,7 +146,7 @@ class Coordinator:
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
         self._closing = False
-        self.ended = asyncio.Event()  # the run is over, or stopped in order
+        self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
     def _resume(self, saved: dict[str, Any] | None) -> Membership:

@@ -130,9 +130,9 @@ class UserEngine:
         self.outcome: EndOfPart | None = None
         """How this worker's part has ended; set on all processes of a site at the same step."""
         self.rounds_completed = 0
-        self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's first process
+        self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Counts copies from and to the model as progress; set on a site's first process."""
+        """Counts copies from and to the model as progress; set on a site's rank 0."""
         self.loop_s = 0.0
         self._turn_began_s = 0.0
         self._on_step: Callable[[], None] = lambda: None

@@ -55,7 +55,7 @@ class KeptState:
         }
 
     def take(self) -> dict[str, Tensor]:
-        """Look for changes, and return the kept tensors on a site's first process; not copies."""
+        """Look for changes, and return the kept tensors on a site's rank 0; not copies."""
         changes = {each.name: each for each in self._watch.changes()}
         counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
@@ -89,7 +89,7 @@ class KeptState:
 
         Args:
             shapes: of the tensors, by name, on all processes.
-            wholes: the tensors, on a site's first process.
+            wholes: the tensors, on a site's rank 0.
 
         Raises `ConfigError` for one that the model has no place for.
         """

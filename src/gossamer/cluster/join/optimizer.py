@@ -81,7 +81,7 @@ class UserOptimizer:
         return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
 
     def stepped(self) -> None:
-        """Look for points in weight space after steps 1, 2, 4, ...: later they may be far away."""
+        """Look for copies of the weights after steps 1, 2, 4, ...: later they may be far away."""
         self._num_steps += 1
         if self._num_steps.bit_count() == 1:
             for points in self._points:
@@ -162,7 +162,7 @@ class UserOptimizer:
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
-        """Return moments and counters, not copied; of a site on its first process (`whole_of`).
+        """Return moments and counters, not copied; of a site on its rank 0 (`whole_of`).
 
         The result is empty if `check` has warned that they cannot be sent.
         """

@@ -184,7 +184,7 @@ class UserParameters:
         return torch.cat([self.flat.new_empty(0), *few])
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the model's tensors by name, on a site's first process; see `whole_of`."""
+        """Return the model's tensors by name, on a site's rank 0; see `whole_of`."""
         named = {
             plain_name(name): whole_of(self._site, own)
             for name, own in exported_tensors(self.model).items()
@@ -210,7 +210,7 @@ class UserParameters:
         return about
 
     def _checksum(self, frozen: Tensor) -> int:
-        """Return the checksum of a frozen parameter, on a site's first process."""
+        """Return the checksum of a frozen parameter, on a site's rank 0."""
         values = whole_of(self._site, frozen)
         self._site.barrier()
         if not self._site.is_leader:

@@ -158,7 +158,7 @@ def join(
         predict: function that returns the model's logits on a fixed batch, for methods that compare
             predictions.
         site: process group that trains the model. Each of its processes keeps and exchanges a part
-            of the model. The first one communicates with the coordinator, and calls `events`.
+            of the model. Rank 0 communicates with the coordinator, and calls `events`.
         seed: the run's seed, the same as the coordinator's.
         worker: index of this worker; None: the one in the certificate, or any free one.
         listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
@@ -179,7 +179,7 @@ def join(
             of workers, and the end. Its errors are logged.
         state_on: where the flat vector and the method's state are kept: on the model's "device",
             which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
-            of what it has free, less gradients and moments.
+            of what it has free, less gradients and optimizer state.
         proxy: URL of an HTTP proxy for what this machine cannot dial itself, "http://HOST:PORT".
 
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
@@ -299,7 +299,7 @@ def _known_samples(method: Method, num_samples: int | None) -> int:
     """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
     if method.weighs_by_samples and (num_samples is None or num_samples < 0):
         raise ConfigError(
-            f"run.step: {method.name} weighs each worker by what it has trained on; pass "
+            f"run.step: {method.name} weights each worker by what it has trained on; pass "
             f"`num_samples=`, the tokens or samples of this step (0 or more); got {num_samples}"
         )
     return 0 if num_samples is None else num_samples
@@ -496,7 +496,7 @@ class Run:
                 and returns the loss. It is called once for each point at which the method needs a
                 gradient, with the same buffers and the same state of PyTorch's random generators.
             num_samples: tokens or samples that the step was trained on, for the totals.
-                `decoupled_diloco` weighs its merges by them, and raises `ConfigError` without.
+                `decoupled_diloco` weights its merges by them, and raises `ConfigError` without.
 
         The processes of a site each pass their own: the mean loss and the sum of the samples count.
         Tensor-parallel ranks each pass their common batch, which counts once.

@@ -1,6 +1,6 @@
 """Reads the kernel's counts for the connections on which a site sends, in two phases.
 
-While there is only one connection, they show what holds a single connection back. Later the line
+While there is only one connection, they show what holds a single connection back. Later the link
 may be full, which makes queues and loses packets by itself.
 """
 

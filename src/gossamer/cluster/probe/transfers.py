@@ -5,7 +5,7 @@
    they divide a relay or a processor, which in a run each has to itself once the other has ended.
 2. On a long path both pause, as for a round's training, and then send for a few seconds. What that
    takes beyond latency and rate is the startup: the request's round trip, and TCP's slow start.
-   They send at the same time, as in a run, unless they would share a relay's line.
+   They send at the same time, as in a run, unless they would share a relay's link.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import PayloadCorrupt
 
 LIMITS = Limits(chunked_max=1)  # a receiver may advise a multiple of it
-"""For the probe's transport: also on a thin line its payloads go the way of a run's large ones."""
+"""For the probe's transport: also on a slow link its payloads go the way of a run's large ones."""
 
 LONGEST_S = 360.0  # of one measurement
 
@@ -50,7 +50,7 @@ _LONG_TRIP_S = 0.015  # with a shorter one the startup is lost in the noise
 _BURSTS = 2
 _PIECES_AHEAD = 8
 _PIECE_BYTES_MAX, _AHEAD_BYTES_MAX = 16 << 20, 256 << 20  # the receiver holds the latter in memory
-_THIN_AHEAD_BYTES, _THIN_AHEAD_S = 4 << 20, 4.0  # a thin line's queue holds many round trips
+_THIN_AHEAD_BYTES, _THIN_AHEAD_S = 4 << 20, 4.0  # a slow link's queue holds many round trips
 _LOOK_S = 0.05
 
 
@@ -165,7 +165,7 @@ class _Measurement:
         is_long = self._trip_s >= _LONG_TRIP_S
         if first is None or first.connections > 1 or first.connection_rate is None or not is_long:
             return first
-        # One lucky connection can end a search on a lossy line. A run soon searches again, too.
+        # One lucky connection can end a search on a lossy link. A run soon searches again, too.
         await when(is_settled=False)
         second = await when(is_settled=True)
         return second if second is not None and second.is_settled else first

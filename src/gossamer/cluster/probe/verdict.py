@@ -1,6 +1,6 @@
 """Names what limits a path, from what was measured on it: its rate, TCP's window, or loss.
 
-The trial of more connections shows whether the line is full. The kernel's counts show what holds a
+The trial of more connections shows whether the link is full. The kernel's counts show what holds a
 single connection back, where they are those of the whole path. What neither shows is not guessed.
 """
 
@@ -14,7 +14,7 @@ from gossamer.utils.units import format_megabits
 
 Cause = Literal["window", "loss"]
 
-_SPARE_LEAST = 1.15  # what its connections could carry, over what they do: then the line is full
+_SPARE_LEAST = 1.15  # what its connections could carry, over what they do: then the link is full
 _QUEUED = 1.25  # times the shortest round trip: packets wait at a full link
 _WINDOW_LIMITED_LEAST = 0.5  # of the time
 _WINDOW_MET_LEAST = 0.01  # Linux counts only a part of the time in which a send buffer is the limit
@@ -25,20 +25,20 @@ _NEAR_S = 0.001  # within one site a full window only shows that the receiver's 
 _LATE_S, _TOO_LATE_S = 0.01, 0.05  # waits for a processor: to be mentioned; to spoil the verdict
 _FAST = 125e6  # bytes per second, from which on processors may be the limit
 
-_SEND_LESS = "Only a faster line helps, or sending less: a codec, or more inner steps."
+_SEND_LESS = "Only a faster link helps, or sending less: a codec, or more inner steps."
 _ADVICE = {
-    "rate": f"rate: the line is full. {_SEND_LESS}",
+    "rate": f"rate: the link is full. {_SEND_LESS}",
     "fast": "rate: above 1 Gbit/s the limit may also be the processors of the two machines.",
     "busy": (
         "busy: a machine's processors kept the probe waiting. It may have measured them, and not "
-        "the line. Probe again when the machines are idle."
+        "the link. Probe again when the machines are idle."
     ),
     "relayed": (
-        "relayed: the pair also shares the line of the relay, here worker 0. Open the port of one "
-        "of the two sites, or put the relay on a faster line."
+        "relayed: the pair also shares the link of the relay, here worker 0. Open the port of one "
+        "of the two sites, or put the relay on a faster link."
     ),
     "window": (
-        "window: the line could carry more than TCP's buffers hold in a round trip. As root, raise "
+        "window: the link could carry more than TCP's buffers hold in a round trip. As root, raise "
         "the last number of net.ipv4.tcp_wmem at the sender, and of net.ipv4.tcp_rmem at the "
         "receiver."
     ),
@@ -50,7 +50,7 @@ _ADVICE = {
         "one connection: the receiver cannot reach the sender's data port, so no more were tried. "
         "Let the sites connect to any port of each other."
     ),
-    "unsettled": "still growing: a run may be faster than this. Probe again on a quiet line.",
+    "unsettled": "still growing: a run may be faster than this. Probe again on a quiet link.",
 }
 
 
@@ -112,7 +112,7 @@ def _long_path(found: Finding) -> Verdict:
         return Verdict("rate", None, "rate", (_ADVICE["rate"],))
     why = "window or loss" if tcp is None or cause is None else _cause_words(cause, tcp)
     has_spare = found.connections * found.connection_rate >= _SPARE_LEAST * found.rate
-    # Loss slows connections after their trial: with the most, only a queue shows a full line.
+    # Loss slows connections after their trial: with the most, only a queue shows a full link.
     may_need_more = found.connections == CONNECTIONS_MAX and tcp is not None and not _is_queued(tcp)
     if has_spare and not may_need_more:
         one = format_megabits(found.connection_rate)
@@ -139,7 +139,7 @@ def _cause(tcp: TcpEvidence) -> Cause | None:
     """Return what holds a single connection back."""
     if tcp.window_limited >= _WINDOW_LIMITED_LEAST:
         return "window"
-    # A full line loses packets too, which a single connection then did not.
+    # A full link loses packets too, which a single connection then did not.
     if min(tcp.loss, tcp.loss_alone) >= _harmless_loss(tcp):
         return "loss"
     has_met_window = max(tcp.window_limited, tcp.window_limited_alone) >= _WINDOW_MET_LEAST

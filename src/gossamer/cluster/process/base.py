@@ -321,7 +321,7 @@ class Process(Participant):
         The others may have finished, which a coordinator without its store does not know.
         """
         return RunFailed(
-            f"the others gave this {self.role} up, and have all ended since; nobody has come for "
+            f"the others evicted this {self.role}, and have all ended since; nobody has come for "
             f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is "
             f"{self.job.result} in their folders, and there is nothing left to do here; otherwise "
             f"start them again, and then this {self.role}"
@@ -536,7 +536,7 @@ class Process(Participant):
             trains = self._in_method and bool(view.running_workers())
             if self.peer_id in view.leaving and not trains:
                 self.stop()
-                raise Interrupted("stopped in order")
+                raise Interrupted("stopped gracefully")
             if note := notes.due("" if self._in_method else view.note, loop.time()):
                 _log.warning("this %s waits: %s", self.role, note)
             awaited = self._transport.inbox.awaited
@@ -608,7 +608,7 @@ class Process(Participant):
         if not done:
             print_stacks()
             self._warn(
-                "the step that was under way when the others gave this worker up has not ended; "
+                "the step that was under way when the others evicted this worker has not ended; "
                 "it joins again when it has. If it hangs, stop this process and start it again. "
                 "The calls that its threads are in were printed to stderr"
             )

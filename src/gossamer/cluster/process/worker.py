@@ -395,7 +395,9 @@ class WorkerProcess(Process, Worker):
             if not awaited:
                 return
             if self.peer_id in view.leaving:
-                raise Interrupted("ended in order after its last round, before the final average")
+                raise Interrupted(
+                    "shut down gracefully after its last round, before the final average"
+                )
             self._check_none_finished()
             if time.monotonic() - began_s > ctx.deadline:
                 ctx.warn_once(

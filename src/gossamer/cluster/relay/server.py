@@ -34,7 +34,7 @@ from gossamer.cluster.relay.protocol import (
     request_of,
 )
 
-WINDOW_BYTES = 2 << 20  # of each stream to a relay; a long line is filled by several tunnels
+WINDOW_BYTES = 2 << 20  # of each stream to a relay; several tunnels fill a high-latency link
 TUNNELS_MAX = 128  # of one caller to data ports, and as many to gRPC servers
 PORTS_MAX = 512  # of one member, whose ranks have one each
 _CONNECTIONS_MAX = 16384

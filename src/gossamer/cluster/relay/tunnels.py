@@ -220,7 +220,7 @@ class Tunnels:
         elif path.kind == "server" and port.port_id and self.settings.proxy is None:
             self._say_once(
                 "data ports of peers cannot be dialled. Large payloads go in tunnels to the port "
-                "that a site's first process listens at, which takes more CPU time; on links above "
+                "that a site's rank 0 listens at, which takes more CPU time; on links above "
                 "about 1 Gbit/s, let the machines of all sites connect to any port of each other"
             )
 

@@ -1,7 +1,7 @@
 """Sharded tensors in files: each rank of a site writes and reads its own ranges of one file.
 
 The file is the same as that of a single process, so any number of ranks can read it. The ranges of
-a rank that does not see the file pass through the site's first process, a few megabytes at a time.
+a rank that does not see the file pass through the site's rank 0, a few megabytes at a time.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def _blind_ranks(group: ShardGroup, name: str, mode: str) -> list[int]:
 @cache  # once
 def _warn_of_relay(ranks: tuple[int, ...]) -> None:
     _log.warning(
-        "rank %s of this site cannot open the files in its folder, so the first process writes and "
+        "rank %s of this site cannot open the files in its folder, so rank 0 writes and "
         "reads those parts; on a file system that all ranks share, saving and loading are faster",
         ", ".join(map(str, ranks)),
     )

@@ -78,7 +78,7 @@ class GrpcTransport(Transport, Mail):
         delay_s: one-way delay to imitate.
         num_workers, num_syncers: of the run, see `peer_name`.
         copier: copies payloads from and to a device; None: they are in host memory.
-        ranks: of the site whose first process this is, which needs a `copier`. Large payloads go
+        ranks: of the site whose rank 0 this is, which needs a `copier`. Large payloads go
             from and to them, as `ShardedTensor`s.
         dial: opens the connections of the data path.
         tunnels: lead to and from peers that cannot be dialled, after `open_tunnels`.

@@ -68,7 +68,7 @@ class Fetch:
     """The state of one payload, or of one rank's part of it, that is being fetched.
 
     Args:
-        token: of the loan.
+        token: identifies the payload at its sender.
         memory: to fill.
         dtype: of the values; None: they may be NaN or infinite.
         on_end: called once, in any thread, when it is complete or has failed.
@@ -346,7 +346,7 @@ class _Pool:
     def _ahead_bytes(self, lane: _Lane) -> float:
         """Return how much a connection may have asked for.
 
-        Short paths that share the line ask for equally little. Its queue then loses nothing, and
+        Short paths that share the link ask for equally little. Its queue then loses nothing, and
         they advance evenly; TCP would let one fall behind, for which a whole average waits.
         """
         total = self._settings.total
@@ -531,7 +531,7 @@ class _Pool:
             raise
         has_lasted, checksum = BLOCK_END.unpack(ending)
         if not has_lasted:
-            fetch.fail(Refused(Reason.WITHDRAWN, "its sender gave the transfer up"))
+            fetch.fail(Refused(Reason.WITHDRAWN, "its sender cancelled the transfer"))
             self._advance(lane, len(piece.rest), has_moved=False)
             return
         now = time.monotonic()

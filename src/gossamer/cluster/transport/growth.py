@@ -1,7 +1,7 @@
 """The rules for the connections of one path: how many there are, and how far each asks ahead.
 
 One TCP connection moves a window in each round trip, and the kernel's buffers and lost packets
-limit that window. So a long path may need many. Only a trial tells such a path from one whose line
+limit that window. So a long path may need many. Only a trial tells such a path from one whose link
 is full: the count is multiplied for as long as the rate follows. Nothing here has a clock or a
 thread, or needs the kernel's counts, which do not cover the whole of a path through a tunnel.
 """
@@ -127,7 +127,7 @@ class ConnectionSearch:
 
         Args:
             other_bytes: on the receiver's other paths. More connections take a larger share of a
-                line that is full, and paths that counted that as a gain would outbid each other.
+                link that is full, and paths that counted that as a gain would outbid each other.
         """
         if self._warm_s < _WARM_ROUND_TRIPS * self.round_trip_s:
             self._warm_s += seconds

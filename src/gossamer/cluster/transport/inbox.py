@@ -136,7 +136,7 @@ class Inbox(Mailbox[IncomingMessage]):
         if self.refusal(*key) is not None:
             raise Refused(Reason.LATE, f"worker {self._worker} no longer waits for this message")
         if self._withdrawn.get(key) == header.message_id:
-            raise Refused(Reason.WITHDRAWN, f"worker {header.sender} gave the transfer up")
+            raise Refused(Reason.WITHDRAWN, f"worker {header.sender} cancelled the transfer")
         if entry is not None and entry.header.sender_process_id == header.sender_process_id:
             raise Refused(Reason.REPLAY, f"another message has this tag: {header.tag}")
         if entry is not None:  # from the sender's previous process
@@ -226,7 +226,7 @@ class Inbox(Mailbox[IncomingMessage]):
         Returns whether it was taken before.
         """
         key = (header.sender, header.tag)
-        error = Refused(Reason.WITHDRAWN, f"worker {header.sender} gave the transfer up")
+        error = Refused(Reason.WITHDRAWN, f"worker {header.sender} cancelled the transfer")
         entry = self._incoming.get(key)
         if entry is not None:
             same = entry.header.message_id == header.message_id

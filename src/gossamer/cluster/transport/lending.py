@@ -13,7 +13,7 @@ from gossamer.cluster.transport.growth import SHORT_S, PathState
 from gossamer.cluster.transport.wire import Advice
 
 _FACTOR = 16  # by which a path moves the usual size, up or down
-_THIN_RATE = 2.5e6  # bytes per second; below it a request waits long in the line's queue
+_THIN_RATE = 2.5e6  # bytes per second; below it a request waits long in the link's queue
 _SLOW_ROUND_TRIPS, _SLOW_S = 12, 1.0  # beside which one more round trip costs little
 _HOLDS_S = 600.0  # chunks measure nothing, and the path may change meanwhile
 
@@ -22,7 +22,7 @@ def advice_for(path: PathState, line_rate: float) -> Advice:
     """Return what a receiver advises, from what it has measured of the path to it.
 
     Args:
-        line_rate: of all its paths together; one that shares a line is not thin for that.
+        line_rate: of all its paths together; one that shares a link is not thin for that.
     """
     if path.connections > 1:
         return Advice.LEND_MORE

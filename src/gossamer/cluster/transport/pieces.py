@@ -9,7 +9,7 @@ the payload's bytes each of them lends. On a connection to a data port, numbers 
                 checksum. A length of 0, or a mark in place of the checksum, says that the loan has
                 ended; that ends the answer.
 
-Requests do not wait for answers, so the line stays full.
+Requests do not wait for answers, so the link stays full.
 """
 
 from __future__ import annotations

@@ -52,10 +52,10 @@ class Rank:
     """One rank's state, in `ShardGroup.kept`.
 
     Args:
-        host, public_host: where the first process listens, and where peers connect to it.
-        is_beside_first: it is on the machine of the first process.
+        host, public_host: where rank 0 listens, and where peers connect to it.
+        is_beside_first: it is on the machine of rank 0.
         rate: of the whole site, in bytes per second each way; None: unlimited.
-        thread: runs its tunnels; None in the first process, and without tunnels.
+        thread: runs its tunnels; None in rank 0, and without tunnels.
     """
 
     ends: DataEnds
@@ -77,7 +77,7 @@ class Rank:
     def hosts(self, peer_host: str) -> tuple[str, str]:
         """Return where this rank listens, and where peers connect to it. Raises `OSError`.
 
-        On another machine than the first process that is in the network that this one listens in,
+        On another machine than rank 0's that is in the network that this one listens in,
         or if that is any, in the one that leads to a peer.
         """
         if self.is_beside_first:
@@ -104,7 +104,7 @@ class Rank:
 
 @on_ranks
 def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
-    """Make the `Rank` of this name from the settings of the first process, which has its own.
+    """Make the `Rank` of this name from the settings of rank 0, which has its own.
 
     Raises `ConfigError` if this rank cannot exchange payloads itself.
     """

@@ -145,7 +145,9 @@ class Sending:
 
     def cancel(self) -> None:
         """See `Transfer.cancel`. `delivered` then tells whether the receiver had taken it."""
-        self.abandon(LinkFailed(f"worker {self.header.sender} gave the transfer up"), at_once=False)
+        self.abandon(
+            LinkFailed(f"worker {self.header.sender} cancelled the transfer"), at_once=False
+        )
 
     def abandon(self, error: CommError, *, at_once: bool = True) -> None:
         """Fail the transfer with `error`, and withdraw it unless the receiver has taken it.

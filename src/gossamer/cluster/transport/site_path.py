@@ -1,6 +1,6 @@
 """The data path of a site: large payloads go from its ranks to the ranks of its peers.
 
-The first process keeps the streams of the messages. It has the ranks lend and fetch (`ranks`), and
+Rank 0 keeps the streams of the messages. It has the ranks lend and fetch (`ranks`), and
 polls them for their progress. Its calls wait for other work of the ranks, so a thread makes them.
 """
 
@@ -35,7 +35,7 @@ R = TypeVar("R")
 _POLL_S, _POLL_MAX_S = 0.002, 0.05  # the pauses grow while no transfer begins or ends
 _CLOSE_S = 5.0
 _ADVICE = (
-    "Large payloads go through this site's first process instead, which is slower and needs memory "
+    "Large payloads go through this site's rank 0 instead, which is slower and needs memory "
     "for them. For each rank to exchange its own part, let the machines of all sites connect to "
     "any port of each other, and put a site's certificate at the same path on each of its machines"
 )
@@ -54,7 +54,7 @@ class _SiteFetch:
 
 
 class SitePath(DataPath):
-    """The data path of a site's first process; see `DataPath`.
+    """The data path of a site's rank 0; see `DataPath`.
 
     Args:
         group: its end of the site's calls.

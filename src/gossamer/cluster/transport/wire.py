@@ -360,7 +360,7 @@ class Advice(Enum):
     NONE = 0  # it has not measured the path yet
     AS_USUAL = 1
     LEND_MORE = 2  # the path needs several connections
-    LEND_LESS = 3  # one connection fills its thin line
+    LEND_LESS = 3  # one connection fills its slow link
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ Symbols     paper    here                  unit / shape     default  where the d
             I1       local_steps           steps            0        0: plain D-SGD
             I2       gossip_steps          steps            1        -
 
-Departures  The inner optimizer is the recipe's (AdamW as well as SGD); its moments stay local.
+Departures  The inner optimizer is the recipe's (AdamW as well as SGD); its state stays local.
             Local and gossip steps take turns over the whole run, local ones first, whatever the
             rounds are; a topology that changes does so with every mix. Buffers are mixed at the
             round's end, along the edges of the last mix.

@@ -1,4 +1,4 @@
-"""SlowMo: local or gossip steps, an average over all workers, and a step with slow momentum.
+"""SlowMo: local or gossip steps, an all-reduce, and a step with slow momentum.
 
 Best for    comparisons: slow momentum over Local SGD or over gossip.
 
@@ -20,7 +20,7 @@ Symbols     paper    here                  unit / shape     default  where the d
             gamma    replica.learning_rate -                -        lr: of the round's last step
 
 Departures  The paper's fast learning rate is constant in a round; under a schedule lr is that of
-            the round's last step. Inner moments stay local and are kept (the paper's "maintain").
+            the round's last step. Optimizer state stays local and is kept (the paper's "maintain").
             The gossip base is D-SGD, adapt-then-combine.
 
 Reduces to  local_sgd       when alpha = 1 and beta = 0

@@ -204,7 +204,7 @@ class LeaveAt(Fault):
 
     def told(self) -> Iterable[str]:
         """Return the worker that leaves."""
-        return (f"worker {self.worker}: leaves in order",)
+        return (f"worker {self.worker}: leaves gracefully",)
 
 
 class Faults(Settings):

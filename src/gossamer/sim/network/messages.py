@@ -210,7 +210,7 @@ class SimMessages:
             self._note("cancelled", message.flow)
         elif message.state != "arrived":
             return
-        error = LinkFailed(f"worker {src} gave the transfer up")
+        error = LinkFailed(f"worker {src} cancelled the transfer")
         self.boxes[message.flow.dst].fail(message, error)
         message.acknowledge()
 

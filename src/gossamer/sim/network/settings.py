@@ -42,7 +42,7 @@ class WorkerLink(Settings):
 
 
 Limit = Literal["rate", "window", "loss"]
-"""What keeps a path from carrying more: the line itself, TCP's windows, or lost packets."""
+"""What keeps a path from carrying more: the link itself, TCP's windows, or lost packets."""
 
 
 class PairLink(Settings):
@@ -67,8 +67,8 @@ class PairLink(Settings):
     )
     limit: Limit | None = Field(
         default=None,
-        description='what `gossamer probe` found to limit `bandwidth`: the "rate" of the line, '
-        'or TCP\'s "window" or "loss", which a faster line does not change',
+        description='what `gossamer probe` found to limit `bandwidth`: the "rate" of the link, '
+        'or TCP\'s "window" or "loss", which a faster link does not change',
     )
     relayed: bool | None = Field(
         default=None,
@@ -79,7 +79,7 @@ class PairLink(Settings):
 
     @property
     def is_limited_by_tcp(self) -> bool:
-        """Return whether its rate is that of its connections, on a line that could carry more."""
+        """Return whether its rate is that of its connections, on a link that could carry more."""
         return self.limit in ("window", "loss")
 
     def directions(self) -> list[tuple[int, int]]:
