@@ -42,7 +42,7 @@ NAVIGATION = {
     "Methods": (f"{METHOD_PAGES}/*.md",),
     "Reference": (f"{REFERENCE}/*.md", "docs/join.md", "docs/glossary.md"),
     "Results": ("docs/performance.md", "docs/papers/*.md"),
-    "Project": ("CHANGELOG.md", "CONTRIBUTING.md"),
+    "Project": ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"),
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import shlex
 import tomllib
@@ -9,9 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+import gossamer as gm
 from gossamer.cli import RUN_FAILED, run
 from gossamer.recipe.loading import build_recipe
+from harnesses.joining import coordinator
 from harnesses.written_commands import ROOT, understand
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -25,7 +29,7 @@ PROGRAMS = {  # by page, what its program prints
 }
 SECTIONS = [
     f"docs/how-to/{name}.md"
-    for name in ("images", "fault-plans", "scavenging", "cluster", "language-models")
+    for name in ("images", "fault-plans", "scavenging", "syncers", "language-models")
 ]
 TUTORIAL = sorted((ROOT / "docs" / "tutorial").glob("*.md"))
 CARRIED_OUT = {"init", "train", "compare", "sample", "report", "certs"}
@@ -98,6 +102,27 @@ def test_the_tutorial_can_be_followed(
             code = run([*words, *shorter])
             learned_nothing = shorter and code == RUN_FAILED  # in so few steps
             assert code == 0 or learned_nothing, (line, capsys.readouterr().err)
+
+
+def test_the_loop_in_the_readme_trains_to_the_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (changes,) = blocks("README.md", "diff")
+    program = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
+    model = torch.nn.Linear(1, 1)
+    names: dict[str, Any] = {
+        "model": model,
+        "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
+        "batches": lambda shard, num_shards: itertools.repeat(torch.ones(2, 1)),
+        "loss_of": lambda model, batch: (model(batch) - 5).square().mean(),
+    }
+    # A worker with "auto" takes these values, and this coordinator does not resolve them itself.
+    method = gm.DiLoCo(inner_steps=50, outer_learning_rate=1.0, outer_momentum=0.0)
+    with coordinator(tmp_path, method, workers=1, rounds=2, linger_s=0.0) as address:
+        monkeypatch.setenv("GOSSAMER_COORDINATOR", address)
+        exec(program, names)
+    assert names["run"].steps_completed == 100
+    assert model(torch.ones(1)).item() == pytest.approx(5, abs=1e-3)
 
 
 def test_the_make_targets_in_the_readme_exist() -> None:
