@@ -97,6 +97,19 @@ def test_a_straggler_is_named_once_with_the_setting_that_helps(
     assert not lines and after > before + 0.1
 
 
+def test_the_advice_for_a_slightly_slow_link_helps() -> None:
+    (line,), before = run("gasloc", 0.02, link=0.1)
+    (settings,) = re.findall(r"local_steps=\S+", line)
+    assert run(f"gasloc:{settings}", 0.02, link=0.1)[1] > before + 0.1
+
+
+def test_a_link_that_is_too_slow_for_slices_is_told_of() -> None:
+    (line,), before = run("gasloc:local_steps=by_time", 0.1, link=0.002)
+    for choice in advised("gasloc:local_steps=by_time", line):
+        lines, after = run(choice, 0.1, link=0.002)
+        assert not lines and after > 5 * before
+
+
 def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     (line,), _ = run("decoupled_diloco", 3, rounds=4)
     assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each

@@ -8,9 +8,10 @@ it. It is reported when it has held in three periods in a row, so a pause or an 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 from typing import NamedTuple
 
+from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize, RoundSums
 from gossamer.methods.base import Method
 from gossamer.runtime import remedies
@@ -131,10 +132,14 @@ class BottleneckWatch:
         rates = {pair: rate for pair, rate in rates.items() if present.issuperset(pair)}
         if not rates or blocked_s < (_STRAGGLER - 1) * train_s:
             return {}
-        is_spared = bool(self._syncers) or getattr(self._method, "local_steps", "") == "by_time"
-        rate = median(rates.values()) if is_spared else min(rates.values())
+        rate, slow = min(rates.values()), None
+        if self._syncers:
+            rate = median(rates.values())
+        elif getattr(self._method, "local_steps", "") == "by_time":
+            rate = min(median_low(rates.values()), rate / SHARE_MIN)  # a slow link carries a slice
+        else:
+            slow = _slow_link(rates)
         pair_bytes = median(own.pair_bytes for own in rounds.values())
-        slow = None if is_spared else _slow_link(rates)
         if pair_bytes / rate < blocked_s / 2 or (slow is None and blocked_s <= train_s):
             return {}
         hidden_s = fmean(own.hidden_s for own in rounds.values())
@@ -150,7 +155,7 @@ class BottleneckWatch:
         line = (
             f"worker {worker} is a straggler by its link, and the others wait for it: {times}, at "
             f"{format_megabits(rate)} Mbit/s with it and {format_megabits(usual)} among them. "
-            f"{remedies.for_slow_link(self._method)}. {fitting}"
+            f"{remedies.for_slow_link(self._method, exchange)}. {fitting}"
         )
         return {("links", worker): line}
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from gossamer.codec import PLAIN, codec_of
+from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
 
@@ -57,10 +58,13 @@ def for_straggler(method: Method, speed: float) -> str:
     )
 
 
-def for_slow_link(method: Method) -> str:
+def for_slow_link(method: Method, exchange: Exchange) -> str:
     """Return what spares the others one worker's slow link."""
     prefix = "" if getattr(method, "local_steps", None) in ("equal", "by_speed") else "gasloc:"
-    return f"With {prefix}local_steps=by_time they do not wait for it"
+    waiting = exchange.blocked_s / exchange.train_s
+    budget = ",round_budget=1" if waiting < 1 else ""  # the default accepts a short wait
+    effect = "do not wait" if SHARE_MIN * waiting <= 1 else "wait less"
+    return f"With {prefix}local_steps=by_time{budget} they {effect} for it"
 
 
 def for_exchanges(method: Method, size: ModelSize, exchange: Exchange) -> str:
