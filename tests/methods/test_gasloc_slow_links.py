@@ -122,6 +122,16 @@ def test_a_straggler_s_work_reaches_every_value_of_every_replica(
     assert np.allclose(result.parameters.numpy(), -0.1 / 4 * 0.9 / 0.4, rtol=0.1)
 
 
+def test_the_others_close_the_ring_around_a_straggler() -> None:
+    class Unshared(GASLoC):
+        _stale_gain = property(lambda _: 0.0)
+
+    plain = {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
+    result = run(Unshared(inner_steps=STEPS, local_steps="by_time", **plain), {3: 0.1}, rounds=4)
+    first, *others = result.parameters  # a ring of three is an exact average, and a chain is not
+    assert [torch.allclose(first, other) for other in others] == [True, True, False]
+
+
 class Forgetful(PureNoise):
     """One step of SGD ends at its batch, wherever it starts: the worst case for stale mixing."""
 

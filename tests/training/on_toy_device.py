@@ -157,6 +157,14 @@ def test_a_method_gives_what_it_gives_on_the_cpu(name: str) -> None:
     assert_same(on_toy, run(method, "cpu", rounds=6, faults=CRASH))
 
 
+def test_slices_over_a_slow_link_give_what_they_give_on_the_cpu() -> None:
+    method = gm.GASLoC(inner_steps=2, local_steps="by_time", codec="int8")
+    network = gm.Network(bandwidth="1MB/s", workers=[{"worker": 2, "bandwidth": "400bit/s"}])
+    on_toy, on_cpu = (run(method, device, network=network) for device in ("toy", "cpu"))
+    assert any(event.get("slow_edges") for event in on_toy.history)
+    assert_same(on_toy, on_cpu)
+
+
 @pytest.mark.parametrize("name", ["diloco", "decoupled_diloco"])
 def test_a_run_goes_on_from_a_checkpoint_on_either_device(name: str, tmp_path: Path) -> None:
     method = METHODS[name](inner_steps=4, codec="int8" if name == "diloco" else "none")

@@ -6,6 +6,9 @@ during training, a slice of the parameters x from which the round started. The s
 slices to fit into that time, gives each peer another one, and continues in the next round where
 they ended. After their outer steps both ends add `w (x_peer - x_own)`, which conserves the sum.
 
+A ring without the straggler's two edges is a chain, which mixes worse and so ends at a higher loss.
+Where any two workers may be peers, the straggler's two therefore exchange with each other instead.
+
 Every exchange is timed, so a link that slows down or recovers is noticed within a round.
 """
 
@@ -13,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -30,6 +33,7 @@ from gossamer.training.layout import gather, scatter
 SLOW_RATIO = 2.5  # to the best link; equal links differ by up to 2 where exchanges share them
 SHARE_MIN = 1 / 8  # of the vector in a round, even if peers must wait: with less, replicas drift
 _FILL = 0.9  # of the time that slices have, as measured times vary
+_NOBODY = -1
 
 
 class LinkReport(NamedTuple):
@@ -41,6 +45,7 @@ class LinkReport(NamedTuple):
         training_s: seconds in which the fastest worker that it has news of does H steps.
         num_peers: in this round.
         start, share: the slice that it proposes if the edge is slow, in fractions of the vector.
+        bypass: a straggler's other peer in a ring, with which this peer is to close the ring.
     """
 
     link_s: float
@@ -49,6 +54,7 @@ class LinkReport(NamedTuple):
     num_peers: float
     start: float
     share: float
+    bypass: float = _NOBODY
 
     @property
     def blocking_s(self) -> float:
@@ -108,6 +114,7 @@ class _Edge(NamedTuple):
     peer_s: float
     slices: list[slice] | None  # None: the edge is not slow
     is_own: bool  # this worker's link is the bottleneck
+    bypass: int = _NOBODY
 
 
 class TimedMix:
@@ -117,7 +124,10 @@ class TimedMix:
         neighbours: (peer, W_ij), sorted by peer.
         inner_steps: H.
         budget: see `is_slow`.
+        closes_ring: the graph is a ring with equal weights, in which any two may become peers.
     """
+
+    _report: LinkReport  # from `begin` on
 
     def __init__(
         self,
@@ -128,14 +138,17 @@ class TimedMix:
         *,
         inner_steps: int,
         budget: float,
+        closes_ring: bool,
     ) -> None:
         self._ctx = ctx
         self._round = round_
         self._news = news
-        self._neighbours = neighbours
+        self._weights = dict(neighbours)
         self._inner_steps = inner_steps
         self._budget = budget
+        self._closes_ring = closes_ring
         self._edges: dict[int, asyncio.Task[_Edge | None]] = {}
+        self._received: dict[int, Tensor] = {}  # whole vectors
         self._swaps: list[TimedSwap] = []
         self._differences: dict[int, tuple[list[slice], Tensor, float]] = {}  # with their weights
 
@@ -146,14 +159,17 @@ class TimedMix:
             point: x; not written to until `tasks` has ended.
             start: of this worker's slices, as a fraction of the vector.
         """
-        ctx, count = self._ctx, len(self._neighbours)
+        ctx, count = self._ctx, len(self._weights)
         if not count:
             return start
-        report = self._report(self._news.recent(self._round), start)
+        report = self._report = self._new_report(self._news.recent(self._round), start)
         # At random: on a fixed graph every value has to cross every edge in time.
         turns = torch.randperm(count, generator=ctx.rng("slices"), device="cpu").tolist()
-        for (peer, _), turn in zip(self._neighbours, turns, strict=True):
-            mine = report._replace(start=start + turn * report.share)
+        # A peer's report can only lower the limits, so both peers will find their edges slow too.
+        is_bypassed = self._closes_ring and count == 2 and is_slow([report], self._budget)
+        others = reversed(self._weights) if is_bypassed else [_NOBODY] * count
+        for peer, turn, other in zip(self._weights, turns, others, strict=True):
+            mine = report._replace(start=start + turn * report.share, bypass=other)
             self._edges[peer] = tasks.start(self._agree(peer, mine))
             tasks.start(self._swap_slices(peer, point))
         return (start + count * report.share) % 1
@@ -161,12 +177,15 @@ class TimedMix:
     async def mix(self) -> None:
         """Mix the parameters in place over the normal edges; the others' weights stay at home."""
         ctx, values = self._ctx, self._ctx.replica.parameters
-        present = ctx.refresh_members(self._round).members
+        present = ctx.refresh_members(self._round).members.workers
         view = await ctx.compute(PeerView, ctx, "mix", values)
         async with ctx.task_group() as tasks:
-            swaps = {p: tasks.start(self._swap_whole(p, view)) for p in self._edges if p in present}
-        received = {p: theirs for p, done in swaps.items() if (theirs := done.result()) is not None}
-        await ctx.compute(add_differences_, values, received, self._neighbours)
+            for peer, edge in self._edges.items():
+                if peer in present:
+                    tasks.start(self._swap_whole(peer, edge, view))
+                tasks.start(self._bypass(peer, present, view))
+        await ctx.compute(add_differences_, values, self._received, sorted(self._weights.items()))
+        self._received.clear()
 
     async def add_slices(self, gain: float) -> None:
         """Add the slow edges' differences to the parameters, and note the link's speed.
@@ -183,14 +202,14 @@ class TimedMix:
         link_s = link_seconds(mine.exchange_s, self._swaps)
         self._news.note(ctx.worker, mine._replace(exchange_s=link_s))
 
-    def _report(self, rows: Mapping[int, Row], start: float) -> LinkReport:
+    def _new_report(self, rows: Mapping[int, Row], start: float) -> LinkReport:
         link_s = self._news.row(self._ctx.worker).exchange_s
         best_s = _least([link_s, *(row.exchange_s for row in rows.values())])
         training_s = self._inner_steps * _least(row.step_s for row in rows.values())
         # Slices may also use the time of the healthy workers' own exchange.
         free_s = training_s + (best_s if link_s > SLOW_RATIO * best_s else 0.0)
         share = min(1.0, max(SHARE_MIN, _FILL * free_s / link_s)) if link_s else 1.0
-        count = len(self._neighbours)
+        count = len(self._weights)
         return LinkReport(link_s, best_s, training_s, count, start, share / count)
 
     async def _agree(self, peer: int, mine: LinkReport) -> _Edge | None:
@@ -204,14 +223,23 @@ class TimedMix:
             return _Edge(theirs.link_s, None, is_own)
         slower = mine if is_own else theirs
         slices = slices_of(slower.start, slower.share, self._ctx.replica.parameters.numel())
-        return _Edge(theirs.link_s, slices, is_own)
+        return _Edge(theirs.link_s, slices, is_own, int(theirs.bypass))
 
-    async def _swap_whole(self, peer: int, view: PeerView) -> Tensor | None:
-        edge = await self._edges[peer]
+    async def _bypass(self, straggler: int, present: Container[int], view: PeerView) -> None:
+        """Exchange with the worker beyond a straggler, unless that edge exists or is slow too."""
+        edge = await self._edges[straggler]
+        if edge is None or edge.bypass not in present or edge.bypass in self._weights:
+            return
+        self._weights[edge.bypass] = self._weights[straggler]
+        await self._swap_whole(edge.bypass, self._agree(edge.bypass, self._report), view)
+
+    async def _swap_whole(self, peer: int, agreed: Awaitable[_Edge | None], view: PeerView) -> None:
+        edge = await agreed
         # The news goes first, so that the time of the swap has no wait for the peer's training.
         if edge is None or not await self._news.swap(self._ctx, self._round, "news", peer):
-            return None
-        return None if edge.slices else await self._swap_timed(peer, edge, view)
+            return
+        if not edge.slices and (theirs := await self._swap_timed(peer, edge, view)) is not None:
+            self._received[peer] = theirs
 
     async def _swap_slices(self, peer: int, point: Tensor) -> None:
         ctx, edge = self._ctx, await self._edges[peer]

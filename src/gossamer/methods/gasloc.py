@@ -34,7 +34,8 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             The paper also cuts H_i behind a slow link. Its peers would still wait, as their y has
             to pass that link after their H steps. So with "by_time" such an edge is left out of
             D_i, and exchanges as much of x as it can during training (`comm.slow_links`):
-            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x.
+            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a random
+            ring the straggler's two peers average with each other in its place.
 
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
@@ -42,7 +43,7 @@ Reduces to  diloco          complete graph
             FG-DiLoCo       lr = 1, mu = 0, and the same pairs for both of its mixes
 
 Cost        sent per worker and round: P values to each neighbour, blocking; 32 M bytes of news
-            ("by_time": 48 bytes more; over a slow link P / 8 to P values for all peers together)
+            ("by_time": 56 bytes more; over a slow link P / 8 to P values for all peers together)
             extra memory: P (v), and P during a round, P more per neighbour while mixing
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
@@ -70,7 +71,7 @@ from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_mome
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement, consensus_rate, stable_choice
-from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
+from gossamer.mixing.topologies import RandomRing, TopologySetting, mixing_graph, topology_field
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
@@ -199,7 +200,13 @@ class GASLoC(OuterMethod):
         if self.local_steps != "by_time":
             return None
         return TimedMix(
-            ctx, round_, news, neighbours, inner_steps=self.inner_steps, budget=self.round_budget
+            ctx,
+            round_,
+            news,
+            neighbours,
+            inner_steps=self.inner_steps,
+            budget=self.round_budget,
+            closes_ring=isinstance(self.topology, RandomRing),
         )
 
     @property
