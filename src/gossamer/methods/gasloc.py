@@ -34,8 +34,8 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             The paper also cuts H_i behind a slow link. Its peers would still wait, as their y has
             to pass that link after their H steps. So with "by_time" such an edge is left out of
             D_i, and exchanges as much of x as it can during training (`comm.slow_links`):
-            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a random
-            ring the straggler's two peers average with each other in its place.
+            x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a
+            random ring the straggler's two peers average with each other in its place.
 
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
