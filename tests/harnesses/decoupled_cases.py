@@ -206,3 +206,11 @@ def with_newcomers(case: Case) -> Case:
     more = {"joins": joins, "leaves": leaves, "crashes": crashes}
     end_s = max([case.quiet_after_s, *(leave.start for leave in leaves), until_s + 10.0])
     return replace(case, faults=case.faults.model_copy(update=more), quiet_after_s=end_s)
+
+
+def with_default_rule(case: Case) -> Case:
+    """Return the case without `due_steps`; some have a syncer at each of two sites."""
+    settings = case.method.model_dump(exclude_unset=True, exclude={"due_steps", "grace"})
+    if case.method.syncers > 1 and not case.faults.joins and case.seed % 2:
+        settings["syncers_divide"] = "learners"
+    return replace(case, method=AccountedDiLoCo(**settings | {"waits": False}))

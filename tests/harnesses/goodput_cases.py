@@ -86,7 +86,7 @@ class LoadedLinks:
             crash = CrashAt(worker=1, start=2.4 * steps, return_after=5)
             more["faults"] = Faults(crashes=(crash,))
         # Or fast learners would end early, and be idle.
-        tokens = workers * steps * self.rounds if self.is_rough and self.limit != "sites" else None
+        tokens = workers * steps * self.rounds if self.is_rough else None
         return simulate(
             method=DecoupledDiLoCo(inner_steps=steps, **settings),
             task=Marks(sizes),

@@ -14,7 +14,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
-from harnesses.decoupled_cases import random_case
+from harnesses.decoupled_cases import random_case, with_default_rule
 
 
 @settings(max_examples=5)
@@ -25,6 +25,11 @@ from harnesses.decoupled_cases import random_case
 def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
     """`tests/stress/decoupled_soak.py` does the same by the thousand."""
     random_case(seed).run()
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3, 5])
+def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
+    with_default_rule(random_case(seed)).run()
 
 
 def run(method: AccountedDiLoCo, faults: Faults) -> SimulationResult:

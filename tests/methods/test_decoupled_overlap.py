@@ -19,6 +19,7 @@ AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "averag
         LoadedLinks(workers=2, largest=30, inner_steps=100, limit="syncer"),
         LoadedLinks(largest=3, limit="sites"),
         LoadedLinks(workers=8, latency_s=0.5, is_rough=True),
+        LoadedLinks(workers=4, rounds=12, limit="sites", is_rough=True),
     ],
 )
 def test_half_busy_links_waste_little_and_merge_in_each_round(case: LoadedLinks) -> None:

@@ -139,10 +139,19 @@ def test_other_methods_keep_their_number_of_workers() -> None:
         simulate(**given, training=Training(tokens=1000))
 
 
-def test_the_refusal_of_tokens_names_how_syncers_must_divide() -> None:
-    method = DecoupledDiLoCo(inner_steps=H, syncers_divide="learners")
-    with pytest.raises(ConfigError, match=r'train\.tokens: .* syncers_divide = "fragments"'):
-        simulate(method=method, task=TinyMLP(), workers=M, training=Training(tokens=1000))
+@pytest.mark.parametrize("away_s", [5.0, None])
+def test_tokens_end_a_run_with_a_syncer_at_each_site_though_one_dies(away_s: float | None) -> None:
+    result = simulate(
+        method=DecoupledDiLoCo(inner_steps=H, syncers=2, syncers_divide="learners"),
+        task=TinyMLP(),
+        workers=2,
+        rounds=4,
+        training=Training(tokens=48 * BATCH),
+        timing=Timing(step_time=1.0, speeds=(1, 0.5)),
+        faults=Faults(crashes=(CrashAt(worker=2, start=10.5, return_after=away_s),)),
+    )
+    assert 48 <= result.summary["samples"] / BATCH <= 48 + 2 * 2
+    assert result.summary["goodput"] >= 0.85
 
 
 def test_tokens_are_counted_while_a_syncer_waits_for_an_answer() -> None:

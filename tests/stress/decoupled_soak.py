@@ -36,7 +36,7 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
-from harnesses.decoupled_cases import Poisoned, random_case
+from harnesses.decoupled_cases import Poisoned, random_case, with_default_rule
 
 LEARNERS, INNER_STEPS = 4, 24
 
@@ -47,7 +47,7 @@ def plans(first: int, count: int) -> dict[str, Any]:
     failed: dict[int, str] = {}
     began = time.process_time()
     for seed in range(first, first + count):
-        case = random_case(seed)
+        case = with_default_rule(random_case(seed)) if seed % 4 < 2 else random_case(seed)
         try:
             result = case.run()
         except (GossamerError, AssertionError) as error:

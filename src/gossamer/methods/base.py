@@ -219,6 +219,11 @@ class Method(Settings):
         return False
 
     @property
+    def ends_by_tokens(self) -> bool:
+        """Return whether `train.tokens` can end a run, whatever steps each worker has done."""
+        return self.takes_newcomers
+
+    @property
     def weighs_by_samples(self) -> bool:
         """Return whether merges weight workers by the tokens or samples that their steps report."""
         return False
@@ -331,11 +336,10 @@ def training_of(method: Method, training: Training) -> Training:
     where the method's hyperparameters do not fit.
     """
     method.validate_training(training)
-    if training.tokens is not None and not method.takes_newcomers:
+    if training.tokens is not None and not method.ends_by_tokens:
         raise ConfigError(
             f"train.tokens: {method.name} ends after rounds that each of its workers does; set "
-            f"train.rounds. Only runs in which workers come and go (decoupled_diloco with "
-            f'syncers_divide = "fragments") end by the tokens of all'
+            f"train.rounds. Only decoupled_diloco ends by the tokens of all"
         )
     if not method.makes_own_steps:
         return training

@@ -216,6 +216,10 @@ class DecoupledDiLoCo(OuterMethod):
     def takes_newcomers(self) -> bool:
         return self.syncers_divide == "fragments"  # copies have a column for each planned learner
 
+    @property
+    def ends_by_tokens(self) -> bool:
+        return True
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))
         Schedule(count, self.inner_steps)

@@ -15,7 +15,6 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.plan.estimate import RunEstimate, planned_settings, with_codec
 from gossamer.plan.question import PlannedSite, Question
-from gossamer.runtime.remedies import merges_fragments
 from gossamer.utils.limits import BATCH_SIZE_MAX
 from gossamer.utils.shell import gossamer_command, installed_program, printable
 from gossamer.utils.units import format_count
@@ -128,7 +127,7 @@ def _start(
     address = join_address(hub.host, question.port)
     written = ",".join(f"{key}={value}" for key, value in settings.items())
     run = ["--method", f"{name}:{written}", "--workers", str(len(sites)), "--rounds", str(rounds)]
-    if merges_fragments(method):  # or fast sites would finish early, and idle
+    if method.ends_by_tokens:  # or fast sites would finish early, and idle
         run += [
             "--set",
             f"train.tokens={round(rounds * method.inner_steps * question.step_tokens)}",

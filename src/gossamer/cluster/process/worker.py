@@ -318,7 +318,7 @@ class WorkerProcess(Process, Worker):
             )
         )
         tasks = [answering]
-        if self._method.takes_newcomers and self.job.training.tokens is None:
+        if self._method.ends_by_tokens and self.job.training.tokens is None:
             watch = warn_of_idling(self._client, self.progress, state.rounds_completed, self._warn)
             tasks.append(asyncio.create_task(watch))
         try:
