@@ -32,6 +32,7 @@ OPEN_VALUES_MAX = 2**27
 """Values in the answers that a syncer awaits at once, beyond those of one fragment: 512 MiB."""
 
 _ROUNDS_MOVING = 2
+_ROUNDS_MOVING_MAX = 4
 _ROUNDS_SILENT = 0.5
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
@@ -219,7 +220,10 @@ class OverlappedPulls(Reports):
         if exchange.half_took is None:
             to_begin, to_end = (period + to_begin) * 2**exchange.timeouts, math.inf
         else:
-            to_end = exchange.half_took + max(_ROUNDS_MOVING * period, 2 * exchange.half_took)
+            # A slow link that has delivered before now has the update to carry as well.
+            measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * period)
+            more = max(_ROUNDS_MOVING * period, 2 * exchange.half_took, measured)
+            to_end = exchange.half_took + more
             to_begin = min(exchange.half_took + to_begin, to_end)
         for learner in missing:
             late = age - self._jitter(learner)
