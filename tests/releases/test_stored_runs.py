@@ -136,8 +136,11 @@ def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: 
 
 
 @pytest.mark.usefixtures("warm_python")
-def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_store", [True, False])
+def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool) -> None:
     run = copy("4d306f81", "learner", tmp_path)
+    if not has_store:
+        (run / "coordinator.sqlite").unlink()
     average = load_file(run / "worker-000/model/model.safetensors")["average.bias"].item()
     address = free_address()
     method = "decoupled_diloco:inner_steps=4,syncers=2"
@@ -152,9 +155,11 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path) -> None:
             [sys.executable, str(STORED.parent / "released_learner.py")],
             env=os.environ | {"GOSSAMER_COORDINATOR": address, "GOSSAMER_FOLDER": str(run)},
             text=True,
+            stderr=subprocess.STDOUT,
         )
     assert f"from step 12 with the average {average!r}" in printed
-    assert settings_in(run / "worker-000").configuration["method"]["due_steps"] == 2
+    due_steps = settings_in(run / "worker-000").configuration["method"]["due_steps"]
+    assert (due_steps, "had due_steps=2" in printed) == ((2, False) if has_store else (None, True))
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 

@@ -29,7 +29,7 @@ from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, pri
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
-from gossamer.cluster.storage.folder_settings import restart_warning
+from gossamer.cluster.storage.folder_settings import changed_default_warning, restart_warning
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import read_summary, supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
@@ -445,10 +445,13 @@ class Process(Participant):
             known = self._runs_home, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
                 self._warn(warning)
-        if self.root and entry.start == "checkpoint" and is_auto(self._given_job.method):
-            compare = partial(changed_outer_warning, self.job, self.root)
-            if warning := await self._in_thread("reading its earlier settings", compare):
-                self._warn(warning)
+        if self.root and entry.start == "checkpoint":
+            comparisons = [partial(changed_default_warning, self.root, self.job.configuration)]
+            if is_auto(self._given_job.method):
+                comparisons.append(partial(changed_outer_warning, self.job, self.root))
+            for compare in comparisons:
+                if warning := await self._in_thread("reading its earlier settings", compare):
+                    self._warn(warning)
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:

@@ -74,6 +74,19 @@ def restart_warning(
     )
 
 
+def changed_default_warning(folder: Path, configuration: Mapping[str, Any]) -> str | None:
+    """Return a warning if a folder's run had a former default that its coordinator has lost."""
+    recorded = settings_in(folder)
+    former = former_defaults_in(recorded.configuration["method"] if recorded else None)
+    lost = [f"{k}={v}" for k, v in former.items() if configuration["method"].get(k) is None]
+    if not lost:
+        return None
+    return (
+        f"this run had {','.join(lost)}, and goes on without, as its coordinator has a new store. "
+        f"To keep that, add it to the method, and start all processes again, with a new --store"
+    )
+
+
 def _run_folders(home: Path) -> list[Path]:
     parts = home.parts
     first = next((index for index, part in enumerate(parts) if "{run}" in part), None)
