@@ -18,7 +18,7 @@ import gossamer as gm
 from gossamer.errors import Interrupted
 from harnesses.site_programs import spread, tell, whole
 
-METHOD = gm.DecoupledDiLoCo(inner_steps=2, fragments=2, syncers=2, due_steps=1)
+METHOD = gm.DecoupledDiLoCo(inner_steps=2, fragments=2, syncers=2)
 WIDTH = 520  # so that a fragment is large enough to go by the ranks' own sockets
 ROUNDS = 18
 

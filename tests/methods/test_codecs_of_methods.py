@@ -93,12 +93,20 @@ def test_the_largest_values_alone_with_what_was_left_out_later(name: str) -> Non
     assert not torch.equal(result.parameters, plain(name).parameters)
 
 
-@pytest.mark.parametrize("name", ["async_diloco", "decoupled_diloco"])
-def test_a_syncer_is_sent_later_what_was_left_out(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "settings", "rounds"),
+    [
+        ("async_diloco", {}, 15),
+        ("decoupled_diloco", {"due_steps": 2}, 15),
+        ("decoupled_diloco", {}, 30),
+    ],
+)
+def test_a_syncer_is_sent_later_what_was_left_out(
+    name: str, settings: dict[str, Any], rounds: int
+) -> None:
     given_ = {"codec": "topk:0.05", "outer_learning_rate": 0.7, "outer_momentum": 0.0}
-    given_ |= {"due_steps": 2} if name == "decoupled_diloco" else {}
     later, never = (
-        run(name, rounds=15, error_feedback=feedback, **given_).summary["eval_loss"]
+        run(name, rounds=rounds, error_feedback=feedback, **given_, **settings).summary["eval_loss"]
         for feedback in (None, False)
     )
     assert later < never / 2

@@ -318,6 +318,9 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
     for fragment_s, faults, warnings in ((0.01, Faults(), 0), (0.01, cut, 1), (300, Faults(), 2)):
         heard = Warnings()
         on_slow_links(fragment_s, faults=faults, listener=heard)
+        advice = [line for line in heard.said if "links cannot carry" in line]
+        assert len(advice) == (fragment_s == 300)
+        heard.said = [line for line in heard.said if line not in advice]
         said = [line for line in heard.said if "without a merge from" not in line]
         assert len(said) == warnings
         assert not warnings or "nothing of worker 1 was merged" in said[-1]

@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from gossamer.sim.faults.settings import Faults, Hang
-from harnesses.decoupled_runs import mean, total
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
+from gossamer.sim.network.links import Network, WorkerLink
+from harnesses.decoupled_runs import mean, run, total
 from harnesses.goodput_cases import LoadedLinks, marked_steps
 
 AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "average"}
@@ -56,3 +59,37 @@ def test_a_straggler_holds_up_only_the_first_merges(hangs: bool) -> None:
     faults = Faults(hangs=(Hang(worker=2, start=30, duration=400),) if hangs else ())
     case = LoadedLinks(rounds=20, last_link=1 if hangs else 0.1)
     assert mean(case.run(numerics="none", faults=faults), "merged_steps") < 1.15 * 24
+
+
+def test_a_link_that_needs_under_two_rounds_for_the_model_loses_nothing() -> None:
+    result = LoadedLinks(rounds=12, last_link=0.3).run(numerics="none")
+    assert total(result, "discarded_s") == 0
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        Faults(crashes=(CrashAt(worker=3, start=27.5, return_after=60),)),
+        Faults(outages=(Outage(worker=3, start=27.5, duration=60),)),
+    ],
+    ids=["crash", "outage"],
+)
+def test_a_syncer_that_is_back_waits_for_more_than_the_first_report(faults: Faults) -> None:
+    result = run(
+        DecoupledDiLoCo(inner_steps=24),
+        workers=3,
+        rounds=6,
+        numerics="none",
+        timing=Timing(step_time=1.0),
+        network=Network(deadline=100, workers=(WorkerLink(worker=2, latency=1.2),)),
+        faults=faults,
+    )
+    assert total(result, "discarded_s") == 0
+
+
+def test_each_step_is_in_the_model_once_though_the_syncer_dies_during_merges() -> None:
+    away = Faults(crashes=(CrashAt(worker=2, start=38.5, return_after=30),))
+    result = LoadedLinks(workers=2, rounds=5, tensors=2).run(AVERAGING, faults=away)
+    assert result.summary["utilization"] == pytest.approx(1.0, abs=0.01)
+    for tensor in result.averaged.values():
+        torch.testing.assert_close(tensor[tensor != 0], torch.full((2 * 5 * 24,), 1 / 2))

@@ -61,18 +61,24 @@ def sharded(method: DecoupledDiLoCo, **given: Any) -> SimulationResult:
 
 
 @pytest.mark.parametrize("settings", [{"quorum": M}, {}, {"merge": "average", "syncers": 2}])
-def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(settings: dict[str, Any]) -> None:
-    settings = {**settings, "due_steps": 2}
+@pytest.mark.parametrize("due_steps", [None, 2])
+def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(
+    settings: dict[str, Any], due_steps: int | None
+) -> None:
+    overwrites = due_steps is not None or "quorum" in settings
+    settings = {**settings, "due_steps": due_steps}
     many = sharded(DecoupledDiLoCo(**{**SHARDED, **settings}), rounds=3)
     settings.pop("syncers", None)
     one = sharded(DecoupledDiLoCo(inner_steps=H, **settings), rounds=3)
     assert torch.equal(many.parameters, one.parameters)
     for name in ("merged_tokens", "discarded_tokens", "pending_tokens"):
-        assert total(many, name) == total(one, name) > 0
+        assert total(many, name) == total(one, name)
+        assert (total(one, name) > 0) == (overwrites or name != "discarded_tokens")
 
 
-def test_int4_goes_both_ways_between_syncers_and_nowhere_else() -> None:
-    method = Copied(**SHARDED, codec="int4", error_feedback=True, due_steps=2)
+@pytest.mark.parametrize("due_steps", [None, 2])
+def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | None) -> None:
+    method = Copied(**SHARDED, codec="int4", error_feedback=True, due_steps=due_steps)
     result = sharded(method, rounds=4)
     method.check_copies()
     kinds, size = result.summary["bytes_by_kind"], result.summary["parameters"]
@@ -171,9 +177,12 @@ def with_a_narrow_link(settings: dict[str, Any], rate: str, **more: Any) -> Simu
 
 
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
-def test_an_answer_that_is_late_is_not_taken_for_damaged(settings: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("due_steps", "rate"), [(2, "3kbit/s"), (None, "0.5kbit/s")])
+def test_an_answer_that_is_late_is_not_taken_for_damaged(
+    settings: dict[str, Any], due_steps: int | None, rate: str
+) -> None:
     """It comes while the next fragment is pulled, which has another size."""
-    result = with_a_narrow_link({**settings, "due_steps": 2}, "3kbit/s")
+    result = with_a_narrow_link({**settings, "due_steps": due_steps}, rate)
     assert mean(result, "merged_learners") < M
     assert total(result, "damaged_letters") == 0
 

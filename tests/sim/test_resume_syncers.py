@@ -28,6 +28,7 @@ H, M, ROUNDS = 4, 4, 7
 BATCH = 16  # the task's
 METHODS: dict[str, Method] = {
     "loose": DecoupledDiLoCo(inner_steps=H, fragments=2, due_steps=1),
+    "default": DecoupledDiLoCo(inner_steps=H, fragments=2),
     "sharded": DecoupledDiLoCo(
         inner_steps=H, fragments=4, syncers=2, quorum=2, codec="int8", codec_down="bf16"
     ),
@@ -124,7 +125,7 @@ PLANS = {
 
 
 @pytest.mark.parametrize("plan", PLANS)
-@pytest.mark.parametrize("name", ["loose", "async"])
+@pytest.mark.parametrize("name", ["loose", "default", "async"])
 def test_resumed_is_uninterrupted_under_faults(name: str, plan: str, tmp_path: Path) -> None:
     method, faults = METHODS[name], PLANS[plan]
     whole = run(method, tmp_path / "whole", every=1, faults=faults)

@@ -49,7 +49,7 @@ Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equa
             itself with one syncer, where several divide the learners, with `due_steps`, no codec
 
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
-            by the syncers to each learner and cycle: P values, encoded, and 9 bytes a pull
+            by the syncers to each learner and cycle: P values, encoded, and 9 or 17 bytes a pull
             among S syncers that divide M learners, in each cycle: (M - M/S + S - 1) P values
             extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v);
             2 P / S where S syncer processes divide the fragments; without `due_steps` also the

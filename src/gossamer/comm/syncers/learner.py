@@ -78,6 +78,7 @@ class _Pull(NamedTuple):
     syncer: int
     step: int
     version: int
+    delay_max: int  # steps on that version for which the answer may be held back
 
 
 class LearnerFragments:
@@ -291,7 +292,7 @@ class OverlappedFragments(LearnerFragments):
             if kind == "restore":
                 await self._answer_restore(syncer)
             elif kind == "pull":
-                pull = newest(self.ctx, syncer, kind, numbers=1, part=p)
+                pull = newest(self.ctx, syncer, kind, numbers=2, part=p)
                 if pull is not None and p < len(self.fragments):
                     self.state.owed[str(p)] = list(_Pull(syncer, pull.step, *pull.note))
         await self._answer_owed()
@@ -320,7 +321,7 @@ class OverlappedFragments(LearnerFragments):
             return not state.heard[p] and str(p) not in state.sent
         # A pseudo-gradient of carried steps alone is stale, and the outer momentum would overshoot.
         carried = state.carried.get(str(p), 0)
-        return int(state.steps[p]) - carried >= max(1, carried // 2)
+        return int(state.steps[p]) - carried >= max(1, min(carried // 2, pull.delay_max))
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
         state = self.state

@@ -50,6 +50,7 @@ class _Exchange:
         answers: how many of them have answered.
         half_took, last_took: from the pull until half of the answers had come, and the newest.
         took: `last_took` of the previous merge.
+        usual_delay: for which all learners may hold their answers back after so long a merge.
         timeouts: pulls in a row that fewer than half have answered.
         misses: merges in a row that each learner has missed, by its number as JSON has it.
     """
@@ -60,6 +61,7 @@ class _Exchange:
     half_took: int | None = None
     last_took: int = 0
     took: int = 0
+    usual_delay: int = 0
     timeouts: int = 0
     misses: dict[str, int] = field(default_factory=dict)
 
@@ -95,6 +97,9 @@ class OverlappedPulls(Reports):
         self._fragments = fragments
         self._schedule = schedule
         self._now: int = known.get("now", 0)
+        # Until then pulls wait for the learners that have yet to report for the first time.
+        self._early_until: float | None = known.get("early_until")
+        self._gap_ended: int = known.get("gap_ended", 0)  # a time without anybody's reports
         self._due: list[int] = list(known.get("due", ()))  # fragments, the longest due first
         # By learner: the global step that its last report stood for.
         self._reached: dict[int, int] = dict(known.get("reached", ()))
@@ -103,6 +108,8 @@ class OverlappedPulls(Reports):
     def known(self) -> dict[str, Any]:
         return super().known() | {
             "now": self._now,
+            "early_until": self._early_until,
+            "gap_ended": self._gap_ended,
             "due": list(self._due),
             "reached": [list(item) for item in self._reached.items()],
             "exchanges": [exchange.plain() for exchange in self._exchanges],
@@ -122,9 +129,7 @@ class OverlappedPulls(Reports):
         while True:
             await self._meanwhile()  # also where one merge follows the other without a wait
             self._advance()
-            # At the start, the nearest learner's first report comes before the others'.
-            is_early = self._now <= _ROUNDS_SILENT * self._schedule.period
-            if self._reached and not (is_early and len(self._reached) < len(self._connected)):
+            if self._reached and not self._awaits_first_reports():
                 self._pull_due()
             waiting = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
             arrived = set(self._ctx.arrived()) if waiting else set()
@@ -134,6 +139,15 @@ class OverlappedPulls(Reports):
                     if pulled.answers or self._reached:  # else all learners have ended
                         return pulled
             self._news = await self._ctx.mail(self._news)
+
+    def _awaits_first_reports(self) -> bool:
+        """Return whether this syncer has just started, and has heard only the nearest learners."""
+        if self._early_until is None:
+            self._early_until = _ROUNDS_SILENT * self._schedule.period
+            if self._now > max(self._early_until, _JITTER_STEPS):
+                # The run is under way: who is not asked loses all work since the last merge.
+                self._early_until = self._now + self._schedule.period + self._jitter()
+        return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
     def _advance(self) -> None:
         """Advance the global step by the new reports, and note the fragments that fall due."""
@@ -154,6 +168,8 @@ class OverlappedPulls(Reports):
             else:
                 self._reached[learner] = max(self._steps[learner], before)
         self._now = max([before, *self._reached.values()])
+        if self._now - before > self._jitter():
+            self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
         for step in range(before + 1, self._now + 1)[-self._schedule.period :]:
             p = self._schedule.due(step)
             if p is not None and p not in self._due and self._shards.merges(self._fragments[p]):
@@ -175,13 +191,15 @@ class OverlappedPulls(Reports):
         ctx = self._ctx
         p = part.index
         exchange = self._exchanges[p]
+        # Or a learner whose update alone was late would hold its answer back beyond the merge.
+        delay_max = self._schedule.period // 4 + exchange.usual_delay
         exchange.pulled, exchange.answers, exchange.half_took = self._now, 0, None
         exchange.asked = tuple(m for m in sorted(self._reached) if not self.skips(m, p))
         for learner in sorted(self._reached):
             late = ctx.poll(*self._shards.answer_key(learner, part))
             if late is not None and self._now - late.step <= self._schedule.period + self._jitter():
                 exchange.misses.pop(str(learner), None)
-        note = (self._shards.version(part),)
+        note = (self._shards.version(part), delay_max)
         for learner in exchange.asked:
             ctx.post(learner, "pull", NOTHING, step=self._now, part=p, note=note, traffic=CONTROL)
 
@@ -195,7 +213,7 @@ class OverlappedPulls(Reports):
     def _is_reporting(self, learner: int) -> bool:
         if learner not in self._reached:
             return False
-        silent = self._now - self._reached[learner] - _JITTER_STEPS
+        silent = self._now - max(self._reached[learner], self._gap_ended) - _JITTER_STEPS
         return silent <= _ROUNDS_SILENT * self._schedule.period or silent <= self._jitter(learner)
 
     def _is_moving(self, learner: int, part: Fragment) -> bool:
@@ -237,6 +255,7 @@ class OverlappedPulls(Reports):
         taken = [await self._shards.answer(m, part, step) for m in exchange.asked]
         answers = {letter.src: letter for letter in taken if letter is not None}
         exchange.pulled, exchange.took = None, exchange.last_took
+        exchange.usual_delay = max(exchange.half_took or 0, (self._now - step) // 2)
         has_timed_out = exchange.half_took is None
         exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
         for learner in self._reached:
