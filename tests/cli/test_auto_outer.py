@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
+from gossamer.cluster.coordinator.client import JoinRefused
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError
 from gossamer.launch import program_session
@@ -121,6 +122,14 @@ def test_a_loop_is_warned_if_a_new_store_changes_its_values(tmp_path: Path) -> N
     assert any("outer_momentum = 0.25" in str(each.message) for each in warned)
 
 
+def test_a_loop_with_another_method_is_told_its_name(tmp_path: Path) -> None:
+    with (
+        coordinator(tmp_path, gm.DiLoCo(), workers=1, rounds=1, linger_s=0.0) as address,
+        pytest.raises(JoinRefused, match=r"method\.name.*diloco.*gasloc"),
+    ):
+        gm.join(address, method=gm.GASLoC(outer="auto"), model=nn.Linear(1, 1)).start()
+
+
 def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
     given = {"words": ("python",), "method": "diloco:outer=auto", "workers": 2, "rounds": 10}
     program_session.new_run(given, [], tmp_path / "run")
@@ -141,6 +150,11 @@ def test_auto_beside_a_value_is_refused(recipe: Path) -> None:
         gm.DiLoCo(outer="auto", outer_momentum=0.9)
     with pytest.raises(ConfigError, match=r"outer_momentum.*auto"):
         load_recipe(recipe, ["method.outer=auto", "method.outer_momentum=0.5"])
+
+
+def test_the_first_release_s_gasloc_can_be_set_over_auto(recipe: Path) -> None:
+    method = load_recipe(recipe, ["method.name=gasloc", "method.eta=0.7"]).method
+    assert (method.name, method.inner_steps) == ("gasloc_accelerated", 2)
 
 
 def test_a_command_line_replaces_the_recipe_and_says_so(

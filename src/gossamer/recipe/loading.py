@@ -499,10 +499,9 @@ def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[s
     if parse_value(named[-1]) == name:  # today's name of the recipe's own method
         return {**tables, "method": settings}
     try:
-        former, kind = (
-            find_method(str(name))[0] for name in (given["name"], parse_value(named[-1]))
-        )
-    except (ConfigError, KeyError, TypeError):  # the recipe is refused for it
+        chosen, _ = upgrade_method(parse_value(named[-1]), apply_overrides({}, changes)["method"])
+        former, kind = (find_method(str(name))[0] for name in (given["name"], chosen))
+    except (AttributeError, ConfigError, KeyError, TypeError):  # the recipe is refused for it
         return tables
     return {**tables, "method": _shared_settings(former, kind, given)}
 

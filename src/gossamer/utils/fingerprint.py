@@ -22,7 +22,8 @@ def fingerprint(document: Any) -> str:
 def first_difference(saved: Any, now: Any, where: str = "") -> str | None:
     """Return the first setting in which two JSON documents differ, as text."""
     if isinstance(saved, dict) and isinstance(now, dict):
-        for key in sorted({*saved, *now}):
+        # Another name of a method or a task explains its other differences.
+        for key in sorted({*saved, *now}, key=lambda key: (key != "name", key)):
             found = first_difference(saved.get(key), now.get(key), f"{where}.{key}".strip("."))
             if found is not None:
                 return found

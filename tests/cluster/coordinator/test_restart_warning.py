@@ -32,6 +32,19 @@ def test_a_program_is_told_of_checkpoints_of_its_recipe_and_of_no_others(tmp_pat
     assert f'folder="{earlier}"' in str(told[0].message)
 
 
+def test_other_values_of_auto_do_not_hide_earlier_checkpoints(tmp_path: Path) -> None:
+    train(tmp_path, rounds=2)
+    chosen, auto = (
+        gm.DiLoCo(inner_steps=1, outer_momentum=0),
+        gm.DiLoCo(inner_steps=1, outer="auto"),
+    )
+    with (
+        coordinator(tmp_path / "new", chosen, workers=1, rounds=1, linger_s=0.0) as address,
+        pytest.warns(UserWarning, match="up to round 2"),
+    ):
+        own_worker(address, auto, lambda: math.inf, worker=0, folder=tmp_path / "run-{run}")
+
+
 def test_merges_of_a_syncer_count_and_those_of_the_run_itself_do_not(tmp_path: Path) -> None:
     checkpoints = SyncerCheckpoints(tmp_path / "cluster-old/syncer-000", "old")
     home = tmp_path / "cluster-{run}"

@@ -45,6 +45,7 @@ from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
 from gossamer.migrations.defaults import with_former_defaults
+from gossamer.outer.rule import OuterValues
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
@@ -441,7 +442,8 @@ class Process(Participant):
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
         if self._runs_home is not None and entry.start == "seed":
             option = "--out {}" if isinstance(self.job, Job) else 'folder="{}"'
-            search = partial(restart_warning, option=option)
+            chosen = OuterValues._fields if is_auto(self._given_job.method) else ()
+            search = partial(restart_warning, option=option, ignored=chosen)
             known = self._runs_home, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
                 self._warn(warning)

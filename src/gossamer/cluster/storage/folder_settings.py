@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -49,7 +49,12 @@ def _lines_with(path: Path, part: bytes) -> Iterator[dict[str, Any]]:
 
 
 def restart_warning(
-    home: Path, run_id: str, configuration: Mapping[str, Any], *, option: str
+    home: Path,
+    run_id: str,
+    configuration: Mapping[str, Any],
+    *,
+    option: str,
+    ignored: Collection[str] = (),
 ) -> str | None:
     """Return a warning if a run starts at round 0 although checkpoints of its settings exist.
 
@@ -57,11 +62,12 @@ def restart_warning(
         home: where its processes make their folders. With "{run}" in it, each run has a folder of
             its own, and the sibling folders are searched.
         option: how the user names that folder, with {} for it.
+        ignored: settings of the method that may differ, as the coordinator has chosen them.
     """
     found = [
         earlier
         for run in _run_folders(home)
-        if (earlier := _earlier_run(run, run_id, configuration)) is not None
+        if (earlier := _earlier_run(run, run_id, configuration, ignored)) is not None
     ]
     if not found:
         return None
@@ -97,7 +103,7 @@ def _run_folders(home: Path) -> list[Path]:
 
 
 def _earlier_run(
-    run: Path, run_id: str, configuration: Mapping[str, Any]
+    run: Path, run_id: str, configuration: Mapping[str, Any], ignored: Collection[str]
 ) -> tuple[float, Path, str] | None:
     """Return the time, the folder and a description of another run's checkpoints, if they fit."""
     processes = [*sorted(run.glob(WORKER_GLOB)), *sorted(run.glob(SYNCER_GLOB))]
@@ -113,17 +119,17 @@ def _earlier_run(
     rounds, time_s, _ = max(saved)
     folders = dict.fromkeys(folder for _, _, folder in saved)
     recorded = next(filter(None, map(settings_in, folders)), None)
-    if recorded is not None and _fixed(recorded.configuration) != _fixed(configuration):
+    if recorded and _fixed(recorded.configuration, ignored) != _fixed(configuration, ignored):
         return None
     what = "checkpoints that may be" if recorded is None else "checkpoints"
     return time_s, run, f"{what} of the same recipe" + (f", up to round {rounds}" if rounds else "")
 
 
-def _fixed(configuration: Mapping[str, Any]) -> dict[str, Any]:
+def _fixed(configuration: Mapping[str, Any], ignored: Collection[str]) -> dict[str, Any]:
     """Return the settings that cannot change when a run is resumed."""
     train = {k: v for k, v in configuration["train"].items() if k not in ("rounds", "workers")}
     method = configuration["method"] | dict.fromkeys(former_defaults_in(configuration["method"]))
     return {name: configuration[name] for name in ("seed", "task")} | {
         "train": train,
-        "method": method,
+        "method": method | dict.fromkeys(ignored),
     }
