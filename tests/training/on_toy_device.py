@@ -157,6 +157,17 @@ def test_a_method_gives_what_it_gives_on_the_cpu(name: str) -> None:
     assert_same(on_toy, run(method, "cpu", rounds=6, faults=CRASH))
 
 
+def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
+    class ManyClasses(Words):
+        def predict(self, model: nn.Module, batch: Any) -> Tensor:
+            return super().predict(model, batch).repeat(40, 10)
+
+    method = gm.FactoredGossip(inner_steps=2, js_threshold=0.0)
+    on_toy, on_cpu = (run(method, device, task=ManyClasses()) for device in ("toy", "cpu"))
+    assert any(0 < event.get("trigger_js_distance", 0) < 1 for event in on_toy.history)
+    assert_same(on_toy, on_cpu)
+
+
 def test_slices_over_a_slow_link_give_what_they_give_on_the_cpu() -> None:
     method = gm.GASLoC(inner_steps=2, local_steps="by_time", codec="int8")
     network = gm.Network(bandwidth="1MB/s", workers=[{"worker": 2, "bandwidth": "400bit/s"}])
