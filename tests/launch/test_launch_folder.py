@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +20,7 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpo
 from gossamer.commands.processes import run_process
 from gossamer.errors import CheckpointError, TooLate
 from gossamer.launch.supervisor import parse_event
+from gossamer.membership.protocol import Status
 from gossamer.methods import build_method
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
@@ -213,7 +213,7 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
         assert settings.listen == "127.0.0.1:7700"  # not a free port: it is found after a restart
         on_start(listens)
         options["listener"]("waiting", {"message": "for worker 0"})
-        return SimpleNamespace(phase="ended", num_rounds=3, failure=None)
+        return Status.model_construct(phase="ended", num_rounds=3, failure=None)
 
     monkeypatch.setattr("gossamer.cluster.coordinator.server.serve", serve)
     settings = ["--set", "train.workers=1", "--set", "measure.every=0"]

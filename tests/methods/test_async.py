@@ -211,7 +211,7 @@ def test_the_same_outer_gradient_is_taken_once() -> None:
 
     assert take(1, 0) == {"merged_samples": 64, "staleness": 0}
     after = state.point.clone()
-    assert take(2, 0) == {"refused_samples": 64}
+    assert take(2, 0) == {"refused_samples": 64, "discarded_s": 100.0}
     assert torch.equal(state.point, after)
     assert take(1, 0, worker=1) == {"merged_samples": 64, "staleness": 1}
     take(3, 1)

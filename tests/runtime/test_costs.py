@@ -257,7 +257,7 @@ def test_diloco_rounds_once_for_a_joiner_and_never_without_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     calls: list[Writing] = []
-    monkeypatch.setattr("gossamer.comm.rounding.round_as_sent_", lambda _, how: calls.append(how))
+    monkeypatch.setattr("gossamer.comm.outer_step.round_as_sent_", lambda _, how: calls.append(how))
     method = DiLoCo(inner_steps=2, codec="bf16")
     with_joiner(method, away=8.0)  # it is lost, and back after the end
     assert calls == []

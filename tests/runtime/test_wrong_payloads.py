@@ -292,9 +292,12 @@ def test_a_damaged_letter_is_a_lost_one(
     assert result.summary["lost"] == []
 
 
-@pytest.mark.parametrize(("kind", "number"), [("fragment", -1), ("pull", 99)])
+@pytest.mark.parametrize(
+    ("kind", "number", "due_steps"),
+    [("fragment", -1, None), ("fragment", -1, 2), ("pull", -1, None), ("pull", 99, 2)],
+)
 def test_a_letter_with_an_impossible_number_ends_nobody(
-    monkeypatch: pytest.MonkeyPatch, kind: str, number: int
+    monkeypatch: pytest.MonkeyPatch, kind: str, number: int, due_steps: int | None
 ) -> None:
     """Tokens below zero ended the syncer, and a fragment that does not exist the learner."""
     dispatch = WorkerContext.dispatch_letter
@@ -305,6 +308,21 @@ def test_a_letter_with_an_impossible_number_ends_nobody(
         dispatch(ctx, letter)
 
     monkeypatch.setattr(WorkerContext, "dispatch_letter", damaging)
+    summary = run(DecoupledDiLoCo(inner_steps=4, due_steps=due_steps)).summary
+    assert summary["records"]["damaged_letters"]["count"] > 0
+    assert summary["records"]["merged_tokens"]["count"] > 0 and summary["lost"] == []
+
+
+def test_a_pull_of_no_fragment_counts_as_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without `due_steps` the fragment's number is in the letter's address, not in its note."""
+    post = WorkerContext.post
+
+    def misaddressed(ctx: WorkerContext, dst: int, kind: str, *more: Any, **options: Any) -> None:
+        if (dst, kind) == (FAULTY, "pull"):
+            options["part"] += 99
+        post(ctx, dst, kind, *more, **options)
+
+    monkeypatch.setattr(WorkerContext, "post", misaddressed)
     summary = run(DecoupledDiLoCo(inner_steps=4)).summary
     assert summary["records"]["damaged_letters"]["count"] > 0
     assert summary["records"]["merged_tokens"]["count"] > 0 and summary["lost"] == []

@@ -101,8 +101,9 @@ def test_a_slow_worker_is_waited_for_along_a_ring_and_without_the_coordinator() 
         listener=warnings,
     )
     assert result.summary["failed_exchanges"] == 0 and not result.summary["lost"]
-    assert len(warnings.said) == 11
-    assert all("makes progress, so it is waited for" in line for line in warnings.said)
+    assert len(warnings.said) == 12
+    assert sum("makes progress, so it is waited for" in line for line in warnings.said) == 11
+    assert sum("worker 0 is a straggler" in line for line in warnings.said) == 1
     assert any("for worker 1, which is held up by worker 0" in line for line in warnings.said)
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.syncers.letters import (
+    COUNTS,
     LetterContext,
     newest,
     newest_vector,
@@ -292,8 +293,10 @@ class OverlappedFragments(LearnerFragments):
             if kind == "restore":
                 await self._answer_restore(syncer)
             elif kind == "pull":
-                pull = newest(self.ctx, syncer, kind, numbers=2, part=p)
-                if pull is not None and p < len(self.fragments):
+                # No note fits a fragment that does not exist, so its pull counts as damaged.
+                within = COUNTS if p < len(self.fragments) else range(0)
+                pull = newest(self.ctx, syncer, kind, numbers=2, part=p, within=within)
+                if pull is not None:
                     self.state.owed[str(p)] = list(_Pull(syncer, pull.step, *pull.note))
         await self._answer_owed()
 
