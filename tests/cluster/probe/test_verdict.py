@@ -83,7 +83,7 @@ def test_the_words_say_what_is_known_and_what_to_do() -> None:
     assert "tcp_wmem" in said("window") and "bbr" not in said("window")
     assert "bbr" in said("loss") and "tcp_wmem" not in said("loss")
     assert said("no counts").startswith("window or loss")
-    assert "line of the relay" in said("relayed") and "data port" in said("chunks")
+    assert "link of the relay" in said("relayed") and "data port" in said("chunks")
     assert "idle" in said("thin", lateness_s=0.02) and "idle" not in said("thin")
 
 
