@@ -166,7 +166,6 @@ def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_p
 
 
 @pytest.mark.filterwarnings("ignore:nothing of worker", "ignore:.*before its first merge")  # a race
-@pytest.mark.filterwarnings("ignore:.*it would idle")  # the newcomer is held back on purpose
 def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     tmp_path: Path,
 ) -> None:
