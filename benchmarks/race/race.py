@@ -1,6 +1,6 @@
 """A race between real processes: four sites in network namespaces, with TLS, rates and delay.
 
-    python benchmarks/race runs/race
+    python benchmarks/race/race.py runs/race
 
 It needs root. Each site runs a user's loop around a small Llama, with paced steps. The target is
 the final loss of one site that runs the same loop alone. Runs that `--results` has are not
