@@ -37,7 +37,7 @@ _NOBODY = -1
 
 
 class LinkReport(NamedTuple):
-    """What a worker tells a peer at the start of a round. Times are 0 where not known.
+    """A worker's message to a peer at the start of a round. Times are 0 where not known.
 
     Args:
         link_s: seconds in which its link exchanges one whole vector.

@@ -9,7 +9,7 @@ from gossamer.mixing.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRule:
-    """When fragments are pulled, merged and applied; see `gossamer.methods.decoupled_diloco`.
+    """The timing of pulls, merges and updates; see `gossamer.methods.decoupled_diloco`.
 
     Args:
         due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.overlap`).
