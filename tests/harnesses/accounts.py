@@ -42,6 +42,10 @@ class MergedShare:
     version: int
     tokens: int
 
+    @property
+    def work(self) -> tuple[int, int, int, int]:
+        return self.fragment, self.learner, self.life, self.base
+
 
 @dataclass(frozen=True)
 class Life:
@@ -62,6 +66,7 @@ class Accounts:
     """The events of one run; merges with nobody in them are not listed."""
 
     shares: list[MergedShare] = field(default_factory=list)
+    undone: list[MergedShare] = field(default_factory=list)  # see `undo_after`
     lives: list[Life] = field(default_factory=list)
     entries: Counter[int] = field(default_factory=Counter)  # by learner
     answers: dict[Answer, int] = field(default_factory=dict)  # which life gave it: a letter may
@@ -75,7 +80,7 @@ class Accounts:
         where a learner has finished, or lost with a learner. Those of a merge that its learner had
         not heard of are counted by both sides, and are known from the versions.
         """
-        bases = Counter((s.fragment, s.learner, s.life, s.base) for s in self.shares)
+        bases = Counter(share.work for share in self.shares)
         twice = [key for key, count in bases.items() if count > 1]
         check(not twice, f"merged twice, as (fragment, learner, life, version): {twice}")
         recorded = {
@@ -83,18 +88,28 @@ class Accounts:
             for name in ("merged", "discarded", "pending", "lost")
         }
         for name, own in (
-            ("merged", sum(s.tokens for s in self.shares)),
+            ("merged", sum(s.tokens for s in self.shares + self.undone)),
             ("pending", self._left(has_finished=True)),
             ("lost", self._left(has_finished=False)),
         ):
             check(recorded[name] == own, f"{name} tokens: {recorded[name]} recorded, {own} counted")
-        both = self.unheard_tokens()
+        both = self.unheard_tokens() + sum(s.tokens for s in self.undone)
         num_fragments = len(self.lives[0].tokens)
         trained = int(result.summary["samples"]) * num_fragments
         check(
             sum(recorded.values()) - both == trained,
             f"{trained} tokens were trained; {recorded} and {both} of them in two places",
         )
+
+    def undo_after(self, version: int, again: MergedShare) -> None:
+        """Set aside the earlier merges of a share that a copy at `version` has never received.
+
+        A site's syncer may die before its merge has reached anybody. The one that takes over then
+        merges that work into its own copy, which has it once.
+        """
+        for share in [s for s in self.shares if s.work == again.work and s.version > version]:
+            self.shares.remove(share)
+            self.undone.append(share)
 
     def _left(self, *, has_finished: bool) -> int:
         return sum(sum(life.tokens) for life in self.lives if life.has_finished == has_finished)
@@ -174,7 +189,8 @@ class AccountedDiLoCo(DecoupledDiLoCo):
             if int(state.merged_in[p, learner]) != int(merged[learner]):
                 check(after > before, f"fragment {p}: version {before} became {after}")
                 life = self._accounts.answers[learner, answer.step, answer.note]
-                self._accounts.shares.append(
-                    MergedShare(self._accounts.now(), p, learner, life, base, after, tokens)
-                )
+                share = MergedShare(self._accounts.now(), p, learner, life, base, after, tokens)
+                if self.syncers_divide == "learners":
+                    self._accounts.undo_after(before, share)
+                self._accounts.shares.append(share)
         return found

@@ -27,7 +27,7 @@ def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
     random_case(seed).run()
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, 5])
+@pytest.mark.parametrize("seed", [1, 2, 3, 5, 79])  # 79: a merge is lost with its syncer
 def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
     with_default_rule(random_case(seed)).run()
 
