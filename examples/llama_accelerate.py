@@ -6,7 +6,7 @@ import sys
 
 import small_llama
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, DataLoaderConfiguration
 from torch.utils.data import DataLoader
 from transformers import get_cosine_schedule_with_warmup
 
@@ -20,7 +20,8 @@ def main(address: str, folder: str, name: str = "diloco") -> None:
     tokenizer.save_pretrained(f"{folder}/tokenizer")
     model = small_llama.make_model(tokenizer)
 
-    accelerator = Accelerator(gradient_accumulation_steps=2)
+    loading = DataLoaderConfiguration(use_stateful_dataloader=True)
+    accelerator = Accelerator(gradient_accumulation_steps=2, dataloader_config=loading)
     site = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
     method = small_llama.method_named(name)
     run = gm.join(address, method=method, model=model, site=site, folder=folder)
@@ -29,10 +30,8 @@ def main(address: str, folder: str, name: str = "diloco") -> None:
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
     # Not the scheduler: Accelerate would step it once for each process.
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state={"data": loader})
     with run:
-        # One that returns shuffles its data anew.
-        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in loader:
                 with accelerator.accumulate(model):

@@ -7,7 +7,7 @@ import sys
 import small_llama
 import torch
 from lightning_fabric import Fabric
-from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import get_cosine_schedule_with_warmup
 
 import gossamer as gm
@@ -23,13 +23,11 @@ def main(address: str, folder: str, name: str = "diloco") -> None:
     fabric = Fabric(devices=1)
     method = small_llama.method_named(name)
     run = gm.join(address, method=method, model=model, folder=folder)
-    loader = DataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
+    loader = StatefulDataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
     model, optimizer = fabric.setup(model, torch.optim.AdamW(model.parameters(), lr=2e-3))
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state={"data": loader})
     with run:
-        # One that returns shuffles its data anew.
-        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in fabric.setup_dataloaders(loader):
                 loss = model(**batch).loss

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import os
 import sys
+from itertools import chain, repeat
 
 import small_llama
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
 
@@ -57,13 +59,13 @@ def main(method: gm.Method) -> None:
 
     run = gm.join(method=method, model=model, site=dist.group.WORLD)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, run.num_steps)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    own = blocks[run.worker :: run.num_workers][dist.get_rank() :: dist.get_world_size()]
+    loader = StatefulDataLoader(own, BATCH, shuffle=True, drop_last=True)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state={"data": loader})
     with run:
+        batches = chain.from_iterable(repeat(loader))  # epoch after epoch
         while not run.over:
-            step = run.steps_completed
-            seed = hash((run.worker, dist.get_rank(), step))
-            chosen = torch.randint(len(blocks), (BATCH,), generator=torch.manual_seed(seed))
-            tokens = blocks[chosen].to(device)
+            tokens = next(batches).to(device)
 
             def closure(tokens: torch.Tensor = tokens) -> torch.Tensor:
                 optimizer.zero_grad()

@@ -9,7 +9,7 @@ Start the coordinator, then this program once for each worker; each saves its mo
     gossamer report runs/llama
 
 Each program takes about a minute. A worker that is started later, or again, copies the state of
-another one.
+another one, and its data goes on from its own checkpoint.
 
 Workers of unequal speed all train until the end with Decoupled DiLoCo and a token budget:
 
@@ -28,7 +28,7 @@ import sys
 
 import small_llama
 import torch
-from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import get_cosine_schedule_with_warmup
 
 import gossamer as gm
@@ -45,11 +45,9 @@ def main(address: str, folder: str, name: str = "diloco") -> None:
     run = gm.join(address, method=method, model=model, folder=folder)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
     scheduler = get_cosine_schedule_with_warmup(optimizer, 20, run.num_steps)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
-    loader = DataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
+    loader = StatefulDataLoader(data[run.worker :: run.num_workers], batch_size=8, shuffle=True)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state={"data": loader})
     with run:
-        # One that returns shuffles its data anew.
-        torch.manual_seed(torch.initial_seed() + run.steps_completed)
         while not run.over:
             for batch in loader:
                 loss = model(**batch).loss

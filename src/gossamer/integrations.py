@@ -144,7 +144,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             _check_resumed(self._run, "resume_from_checkpoint", state.global_step, args.max_steps)
         self._lasts_as_the_run = _lasts_as(self._run, args.max_steps)
         self._follow_run(state, control)
-        if self._run.steps_completed not in (0, state.global_step):  # else its data are in place
+        is_in_place = self._run.steps_completed in (0, state.global_step)
+        if not is_in_place and not self._run._state.has_position_of(train_dataloader):
             _shuffle_anew(train_dataloader, self._run.steps_completed)
         self._losses.listen(model, _factor(args, self._run._own.ranks_per_batch))
         if args.eval_on_start:
@@ -291,6 +292,8 @@ class LightningCallback:
             self._stop(trainer)
         elif run.steps_completed and not trainer.global_step:  # else Lightning has resumed the data
             for loader in trainer.fit_loop._combined_loader.flattened:
+                if run._state.has_position_of(loader):
+                    continue
                 _shuffle_anew(loader, run.steps_completed)
                 if isinstance(getattr(loader, "sampler", None), DistributedSampler):
                     loader.sampler.seed += run.steps_completed
@@ -462,8 +465,8 @@ def _shuffle_anew(loader: Any, steps_completed: int) -> None:
     elif isinstance(getattr(loader, "dataset", None), IterableDataset):
         warnings.warn(
             f"this worker resumes at step {steps_completed}, and its stream of data begins anew: "
-            f"if it has trained before, it does so on the same data again. Let each start of the "
-            f"program read another part, such as `data.shuffle(seed=time.time_ns())`",
+            f"if it has trained before, it does so on the same data again. Keep its position "
+            f'with `gm.join(..., state={{"data": stream}})`',
             stacklevel=2,
         )
 

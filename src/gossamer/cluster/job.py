@@ -88,6 +88,20 @@ class PartsEngine(Protocol):
 
 
 @runtime_checkable
+class StatefulEngine(Protocol):
+    """A training with objects of the user's, such as a data loader, that checkpoints keep."""
+
+    steps_here: int
+    """Inner steps that this process has done."""
+
+    def take_user_state(self) -> dict[str, list[Tensor]]:
+        """Return a copy of their states, by name and rank."""
+
+    def load_user_state(self, checkpoint: Path | None) -> None:
+        """Restore them from a checkpoint's folder, and warn of those that it does not have."""
+
+
+@runtime_checkable
 class GradientEngine(Protocol):
     """The training of a method that makes its own steps: an `Engine`, or the user's closure."""
 

@@ -16,6 +16,7 @@ import pytorch_lightning as pl
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
 from gossamer import integrations
@@ -116,6 +117,18 @@ def test_a_restarted_worker_continues_on_other_batches(tmp_path: Path) -> None:
     assert not torch.equal(torch.cat(first), torch.cat(second))
     alone, _ = train_alone([[batch] for batch in first + second])
     torch.testing.assert_close(models[1].state_dict(), alone.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")  # torchdata's use of torch
+def test_a_restarted_worker_continues_the_loader_of_its_state(tmp_path: Path) -> None:
+    batches = []
+    for rounds in (1, 2):
+        model, loader = Module(), StatefulDataLoader(DATA, 2)
+        with joined(tmp_path, model, rounds) as run:
+            run.use(model, state={"data": loader})
+            trainer(run).fit(model, loader)
+        batches += model.batches
+    assert torch.equal(torch.cat(batches), DATA[:8])
 
 
 def test_two_optimizers_of_a_batch_are_one_step(tmp_path: Path) -> None:

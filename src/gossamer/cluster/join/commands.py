@@ -22,7 +22,7 @@ class SiteCommand:
         summary, error: see `EndOfPart`.
     """
 
-    what: Literal["wait", "train", "refresh", "moments", "predict", "state", "over"]
+    what: Literal["wait", "train", "refresh", "moments", "predict", "state", "save", "load", "over"]
     method_is_new: bool = False
     kept: dict[str, list[int]] | None = None
     # "refresh"

@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -31,6 +32,8 @@ from gossamer.cluster.join.schedule_pacing import DriftCheck, PacedSchedule
 from gossamer.cluster.join.site import ALONE, Site, described, raisable
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
+from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.storage.user_state import RankStates
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import finish_all, finish_queued, to_device, to_host
@@ -90,6 +93,8 @@ class UserEngine:
         state_on: StateOn = "auto",
     ) -> None:
         self.site = site
+        self.user_state = UserState(site)
+        self._to_load: Path | None = None  # the checkpoint of a request to load it
         self._predict = predict
         self.optimizer = optimizer
         self._schedule = None if schedule is None else PacedSchedule(schedule)
@@ -280,6 +285,15 @@ class UserEngine:
         named: dict[str, Tensor] = self._ask(Asked("state"))
         return named
 
+    def take_user_state(self) -> RankStates:
+        """See `gossamer.cluster.job.StatefulEngine`."""
+        return self._ask(Asked("save")) if self.user_state.objects else {}
+
+    def load_user_state(self, checkpoint: Path | None) -> None:
+        """See `gossamer.cluster.job.StatefulEngine`."""
+        self._to_load = checkpoint
+        self._ask(Asked("load"))
+
     def end(self, outcome: EndOfPart) -> None:
         """End the run, or this worker's part in it: `step` returns False from now on."""
         self._turns.end(outcome)
@@ -288,6 +302,7 @@ class UserEngine:
 
     def begin(self) -> None:
         """Read the model again: the user may have loaded weights since `gm.join`."""
+        self.user_state.check()
         self.values.read()
         self.copies_parameters = not self.values.is_shared()
         self.ranks_per_batch = ranks_per_batch(self.values.model, self.site.size)
@@ -370,6 +385,7 @@ class UserEngine:
             raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
         replica = self.replica
         self.steps_here += 1
+        self.user_state.stepped()
         replica.steps_completed += 1
         self._own_steps = replica.steps_completed
         num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
@@ -426,24 +442,33 @@ class UserEngine:
                     self._begin_turn(command)
                 self._turn_began_s = time.monotonic()
                 return True
-            if command.what == "refresh":
-                with self.copying():
-                    self._refresh(command.slots, to_write=command.to_write)
-                if command.slots is None and self.optimizer is not None:
-                    self.optimizer.check()
-                self._answer(None)
-            if command.what == "moments":
-                assert self.optimizer is not None
-                with self.copying():
-                    moments = self.optimizer.state_tensors()
-                self._answer(moments)
-            if command.what == "predict":
-                self._answer(self._predictions())
-            if command.what == "state":
-                with self.copying():
-                    self.values.give(self._all_slots - self._behind)
-                    state = self.values.state_dict()
-                self._answer(state)
+            self._serve(command)
+
+    def _serve(self, command: SiteCommand) -> None:
+        """Answer a request that takes no steps."""
+        if command.what == "refresh":
+            with self.copying():
+                self._refresh(command.slots, to_write=command.to_write)
+            if command.slots is None and self.optimizer is not None:
+                self.optimizer.check()
+            self._answer(None)
+        if command.what == "moments":
+            assert self.optimizer is not None
+            with self.copying():
+                moments = self.optimizer.state_tensors()
+            self._answer(moments)
+        if command.what == "predict":
+            self._answer(self._predictions())
+        if command.what == "state":
+            with self.copying():
+                self.values.give(self._all_slots - self._behind)
+                state = self.values.state_dict()
+            self._answer(state)
+        if command.what == "save":
+            self._answer(self.user_state.take(self._warnings.append))
+        if command.what == "load":
+            self.user_state.load(self._to_load, self._warnings.append)
+            self._answer(None)
 
     def _answer(self, value: object) -> None:
         """Answer the network thread, which may use another stream of the device."""

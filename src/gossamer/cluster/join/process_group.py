@@ -219,6 +219,32 @@ class GroupSite(ReleasedSiteNames):
         self.barrier()
         return shares
 
+    def collect(self, own: Tensor) -> list[Tensor]:
+        if self.is_leader:
+            return [own, *map(self._receive_bytes, self._ranks[1:])]
+        self._send_bytes(own, self._ranks[0])
+        return []
+
+    def hand_out(self, each: Sequence[Tensor]) -> Tensor:
+        if not self.is_leader:
+            return self._receive_bytes(self._ranks[0])
+        for theirs, rank in zip(each[1:], self._ranks[1:], strict=True):
+            self._send_bytes(theirs, rank)
+        return each[0]
+
+    def _send_bytes(self, data: Tensor, rank: int) -> None:
+        with self._peers_alive():
+            dist.send(torch.tensor([len(data)], device="cpu"), rank, self._control)
+            dist.send(data, rank, self._control)
+
+    def _receive_bytes(self, rank: int) -> Tensor:
+        with self._peers_alive():
+            length = torch.empty(1, dtype=torch.int64, device="cpu")
+            dist.recv(length, rank, self._control)
+            data = torch.empty(int(length), dtype=torch.uint8, device="cpu")
+            dist.recv(data, rank, self._control)
+        return data
+
     def copy_first(self, vector: Tensor) -> None:
         self._broadcast_tensor(vector)
 

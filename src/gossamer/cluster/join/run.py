@@ -23,7 +23,7 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -49,6 +49,7 @@ from gossamer.cluster.join.schedules import check_pace, length_warning, steps_le
 from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
+from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
@@ -100,6 +101,7 @@ def join(
     model: nn.Module,
     optimizer: Optimizers = None,
     scheduler: Schedulers = None,
+    state: Mapping[str, Stateful] | None = None,
     master_weights: MasterWeights | None = None,
     predict: Predict | None = None,
     site: ProcessGroup | None = None,
@@ -152,6 +154,8 @@ def join(
             if its learning rate and its donor's differ by more than a factor of 2.
         scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
             `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
+        state: objects with `state_dict` and `load_state_dict` by name, such as a data loader. Each
+            rank's are saved with the checkpoints, and restored from the worker's own alone.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
@@ -225,7 +229,7 @@ def join(
         else partial(UserEngine.of, master_weights=master_weights)
     )
     run = Run(partial(engine, site=together, predict=predict, state_on=state_on), options, together)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state=state)
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
@@ -340,6 +344,7 @@ class Run:
         self._make_engine = see
         self._options = options
         self._site = site
+        self._state = UserState(site)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
         self._result: Future[dict[str, Any]] | None = None
         self._begun = threading.Event()
@@ -355,16 +360,24 @@ class Run:
         _of_thread.runs = [weakref.ref(run) for run in (*_own_runs(), self)]
 
     def use(
-        self, model: nn.Module, *, optimizer: Optimizers = None, scheduler: Schedulers = None
+        self,
+        model: nn.Module,
+        *,
+        optimizer: Optimizers = None,
+        scheduler: Schedulers = None,
+        state: Mapping[str, Stateful] | None = None,
     ) -> None:
         """Set the model and the optimizer, if the program creates them after `gm.join`.
 
+        The objects of `state` are added to those that were given before.
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
         self._check_new()
         check_pace(scheduler, self._site.size, lambda: self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
+        self._state.add({} if state is None else state)
         self._own = self._make_engine(model, optimizer, scheduler)
+        self._own.user_state = self._state
 
     def _check_new(self) -> None:
         if self._is_inside or self._has_left:
@@ -387,6 +400,9 @@ class Run:
                 if note := self._own.values.device_note:
                     _log.warning("%s", note)
                 has_folder = self._options.folder is not None
+                if self._state.objects and not has_folder:
+                    message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
+                    self._options.events("warning", {"message": message})
                 if has_folder and (warning := saving_warning(self._own.values.model)):
                     self._options.events("warning", {"message": warning})
                     self._options.events.pass_warnings_on()  # before the wait for the others

@@ -77,6 +77,12 @@ class Site(Protocol):
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         """Return this process's shares, flat, of the tensors that rank 0 passes."""
 
+    def collect(self, own: Tensor) -> list[Tensor]:
+        """Return the bytes of each process, of any lengths, on rank 0."""
+
+    def hand_out(self, each: Sequence[Tensor]) -> Tensor:
+        """Return this process's bytes, of those that rank 0 passes."""
+
     def copy_first(self, vector: Tensor) -> None:
         """Overwrite a small vector with that of rank 0."""
 
@@ -124,6 +130,12 @@ class LoneProcess(ReleasedSiteNames):
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         return [whole.reshape(-1) for whole, _ in wholes]
+
+    def collect(self, own: Tensor) -> list[Tensor]:
+        return [own]
+
+    def hand_out(self, each: Sequence[Tensor]) -> Tensor:
+        return each[0]
 
     def copy_first(self, vector: Tensor) -> None:
         return

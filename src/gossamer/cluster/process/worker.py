@@ -23,7 +23,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
-from gossamer.cluster.job import Job, Work, spec_of
+from gossamer.cluster.job import Job, StatefulEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.idling import warn_of_idling
@@ -473,6 +473,8 @@ class WorkerProcess(Process, Worker):
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
             state = checkpoints.load(round_index, replica, self.job.method.init(replica))
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
+            if isinstance(self._engine, StatefulEngine):
+                self._engine.load_user_state(checkpoints.folder_of(round_index))
             return state
 
         if self._saver is not None:
@@ -486,6 +488,9 @@ class WorkerProcess(Process, Worker):
             def take_over() -> Path | None:
                 if self.job.moments == "keep":
                     self._moments_of = checkpoints.load_moments(self._replica)
+                # A process that has trained is further in its data than its checkpoints are.
+                if isinstance(self._engine, StatefulEngine) and not self._engine.steps_here:
+                    self._engine.load_user_state(checkpoints.folder_of())
                 return checkpoints.set_aside(after=entry.round)
 
             kept = await self._in_thread("reading its own checkpoints", take_over)
@@ -586,11 +591,17 @@ class WorkerProcess(Process, Worker):
         """Write a checkpoint, if this worker has a folder; during training if it `may_overlap`."""
         if self._saver is None:
             return
-        take = partial(Snapshot.at_boundary, self._replica, state, self.left_out)
+        take = partial(self._snapshot, state, self.left_out)
         if may_overlap:
             await self._saver.save_in_background(take, self._workers_here())
         else:
             await self._saver.save(take, is_last=is_last)
+
+    def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
+        snapshot = Snapshot.at_boundary(self._replica, state, left_out)
+        if isinstance(self._engine, StatefulEngine):
+            return snapshot.with_user_state(self._engine.take_user_state())
+        return snapshot
 
     def _workers_here(self) -> int:
         """Return the number of workers that take part and listen at this one's host."""

@@ -32,6 +32,7 @@ from typing import Any, ClassVar, NamedTuple
 from torch import Tensor
 
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
+from gossamer.cluster.storage.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     S,
@@ -70,7 +71,8 @@ from gossamer.utils.stored_tensors import StoredTensors
 SCHEMA_VERSION = 1
 SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
 KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1 would lose
-VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION)
+USER_VERSION = 4  # of a worker's with the user's state, likewise
+VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION, USER_VERSION)
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
@@ -113,6 +115,13 @@ class Snapshot(NamedTuple):
         snapshot = cls.of_worker(replica, state, left_out)
         equal = {f"state.{name}": replica.parameters for name in state.equals_parameters}
         return snapshot._replace(tensors=snapshot.tensors | equal)
+
+    def with_user_state(self, states: RankStates) -> Snapshot:
+        """Return a worker's snapshot with the states of `gm.join(state=...)`, if there are any."""
+        if not states:
+            return self
+        document = self.document | {"schema_version": USER_VERSION}
+        return self._replace(document=document, parts={USER_FILE: user_tensors(states)})
 
 
 class Checkpoints:
@@ -329,7 +338,7 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
-    versions = (SCHEMA_VERSION, KEPT_VERSION)
+    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -338,6 +347,17 @@ class WorkerCheckpoints(Checkpoints):
         nothing half-written does.
         """
         return self.write(Snapshot.of_worker(replica, state, left_out))
+
+    def _write_parts(
+        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
+    ) -> dict[str, int]:
+        """Write all parts: unlike a syncer's, they change under the same name."""
+        return {name: write_tensors(folder / name, tensors) for name, tensors in parts.items()}
+
+    def folder_of(self, round_index: int | None = None) -> Path | None:
+        """Return the folder of a round's checkpoint, by default the newest; None without one."""
+        rounds = [number for number in self.numbers() if round_index in (None, number)]
+        return self._folder(rounds[-1]) if rounds else None
 
     def set_aside(self, *, after: int) -> Path | None:
         """Rename the newest checkpoint, if it is of a round after `after`; return the new folder.

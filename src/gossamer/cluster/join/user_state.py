@@ -1,0 +1,197 @@
+"""The objects of `gm.join(state=...)`, such as data loaders: each rank's own, never a donor's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.site import Site, local_part
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.storage.user_state import RankStates, read_user_state
+from gossamer.errors import ConfigError
+
+_FAILURES = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved, as in `torch.distributed.checkpoint`."""
+
+    def state_dict(self) -> Any:
+        """Return the state."""
+
+    def load_state_dict(self, state_dict: Any, /) -> object:
+        """Continue from a state."""
+
+
+class UserState:
+    """Saves and restores the user's objects, in the user's thread of all ranks at once."""
+
+    def __init__(self, site: Site) -> None:
+        self.objects: dict[str, Stateful] = {}
+        self._site = site
+        # Until the next step. Loaders take a state up when iterated, and tell their old one before.
+        self._loaded: dict[str, Tensor] = {}
+        self._first: dict[str, Tensor] = {}  # of iterables that have not been seen to advance
+        self._places: dict[tuple[str, str], Callable[[Tensor], Tensor]] = {}  # by name and path
+        self._has_stepped = False
+
+    def add(self, given: Mapping[str, Stateful]) -> None:
+        """Add objects, or replace those of the same names. Raises `ConfigError`."""
+        if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
+            raise ConfigError(
+                f'state: give objects by name, such as {{"data": loader}}; got {given!r:.60}'
+            )
+        for name, own in given.items():
+            if not all(hasattr(own, needed) for needed in ("state_dict", "load_state_dict")):
+                raise ConfigError(
+                    f"state[{name!r}]: needs `state_dict` and `load_state_dict`, as torchdata's "
+                    f"StatefulDataLoader has them; got {type(own).__name__}"
+                )
+        self.objects = dict(sorted({**self.objects, **given}.items()))
+
+    def has_position_of(self, loader: object) -> bool:
+        """Return whether a data loader, or the dataset that it reads, is among the objects."""
+        if loader is None or any(loader is own for own in self.objects.values()):
+            return loader is not None
+        return self.has_position_of(getattr(loader, "dataset", None))
+
+    def check(self) -> None:
+        """Raise `ConfigError` on all ranks if the state of one cannot be stored."""
+        names = list(self.objects)
+        first = self._site.broadcast(lambda: {"names": names})["names"]
+        if self._site.sum([names != first])[0]:
+            raise ConfigError(f"state: give the same names on all ranks; rank 0 has {first}")
+        for name, own in self.objects.items():
+            encoded = self._encoded(name)
+            if _is_loader(own):
+                self._first[name] = encoded
+
+    def stepped(self) -> None:
+        """Note that the loop has used the objects."""
+        self._has_stepped = True
+        self._loaded.clear()
+
+    def take(self, warn: Callable[[str], None]) -> RankStates:
+        """Return copies of all ranks' states, on rank 0. Raises `ConfigError` as `check` does."""
+        states = {}
+        for name in self.objects:
+            encoded = self._loaded[name] if name in self._loaded else self._encoded(name)
+            states[name] = self._site.collect(encoded)
+            if self._has_stepped and name in self._first and self._first.pop(name).equal(encoded):
+                warn(
+                    f"state[{name!r}] is as it was before the first step, so a restart would read "
+                    f"its data from the start. If a loader's processes read copies of it, give "
+                    f"`state=` that loader, as a StatefulDataLoader of torchdata"
+                )
+        return states
+
+    def load(self, checkpoint: Path | None, warn: Callable[[str], None]) -> None:
+        """Restore the objects. Raises `ConfigError` on all ranks if one refuses its state.
+
+        Args:
+            checkpoint: its folder, which only rank 0 passes and reads; None if there is none.
+        """
+        states = {} if checkpoint is None else read_user_state(checkpoint)
+        num_ranks = self._site.broadcast(lambda: {name: len(own) for name, own in states.items()})
+        source = self._site.broadcast(lambda: {"path": checkpoint and str(checkpoint)})["path"]
+        for name in sorted(num_ranks.keys() - self.objects.keys()):
+            warn(f"{source} has a state {name!r}, which is dropped: `state=` has no such name")
+        for name, own in self.objects.items():
+            anew = f"state[{name!r}] is not restored, and stays as the program has made it"
+            if source is None:
+                warn(f"{anew}: this worker has no checkpoint of its own")
+            elif name not in num_ranks:
+                warn(f"{anew}: {source} has no state of that name")
+            elif num_ranks[name] != self._site.size:
+                warn(
+                    f"{anew}: each rank has its own, and the number of ranks has changed from "
+                    f"{num_ranks[name]} to {self._site.size} since {source}"
+                )
+            else:
+                running = _running_iterator(own) if self._has_stepped else None
+                self._restore(name, self._site.hand_out(states.get(name, ())), source)
+                if running is not None:
+                    _redirect(running, own)
+                elif self._has_stepped and _is_loader(own) and not isinstance(own, Iterator):
+                    warn(
+                        f"state[{name!r}] has gone back to {source}, but an iteration that is "
+                        f"under way may go on where it was; that of a StatefulDataLoader goes back"
+                    )
+
+    def _restore(self, name: str, encoded: Tensor, source: str) -> None:
+        own = self.objects[name]
+        advice = "make it as it was then, or give it another name to begin anew"
+        with self._on_all_ranks(f"state[{name!r}] cannot be restored from {source}", advice):
+            own.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+            if getattr(own, "next_iter_state", None):
+                # A StatefulDataLoader would refuse it only in the user's loop, so it has a trial.
+                own.state_dict()
+                own.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+        self._loaded[name] = encoded
+
+    def _encoded(self, name: str) -> Tensor:
+        advice = (
+            "nothing is pickled, so use tensors, arrays, numbers, strings, bytes, and lists, "
+            "tuples, sets and dicts of them"
+        )
+        with self._on_all_ranks(f"state[{name!r}] cannot be stored", advice):
+            return encode_state(self.objects[name].state_dict(), partial(self._local, name))
+
+    def _local(self, name: str, path: str, own: Any) -> Tensor:
+        """Return this rank's part of a tensor, and note its device and sharding."""
+        if hasattr(own, "to_local"):
+            self._places[name, path] = partial(
+                type(own).from_local,
+                device_mesh=own.device_mesh,
+                placements=own.placements,
+                shape=own.shape,
+                stride=own.stride(),
+            )
+        elif not own.is_cpu:
+            self._places[name, path] = partial(Tensor.to, device=own.device)
+        return local_part(own)
+
+    def _placed(self, name: str, path: str, local: Tensor) -> Tensor:
+        place = self._places.get((name, path))
+        return local if place is None else place(local)
+
+    @contextmanager
+    def _on_all_ranks(self, what: str, advice: str) -> Iterator[None]:
+        """Turn one rank's failure into a `ConfigError` of all, which would wait for that rank."""
+        failure = None
+        try:
+            yield
+        except _FAILURES as error:
+            failure = error
+        if self._site.sum([failure is not None])[0]:
+            why = "on another rank" if failure is None else f"({type(failure).__name__}: {failure})"
+            raise ConfigError(f"{what} {' '.join(why.split())}; {advice}") from failure
+
+
+def _is_loader(own: object) -> bool:
+    return isinstance(own, Iterable) and not isinstance(own, torch.nn.Module)
+
+
+def _running_iterator(own: object) -> Any:
+    """Return the iterator that a StatefulDataLoader has given to the loop; None for others."""
+    return getattr(own, "_iterator", None) if hasattr(own, "next_iter_state") else None
+
+
+def _redirect(running: Any, loader: Any) -> None:
+    """Let a StatefulDataLoader's iterator continue from the state that the loader was given.
+
+    The loader applies it to its next iterator only, and has no public way to do this. The user's
+    `for` would read on with the old one, whose position no later checkpoint would have.
+    """
+    loader = getattr(loader, "base_dataloader", loader)  # of Accelerate
+    if loader.num_workers:
+        running._shutdown_workers()
+    running.__init__(loader, loader.next_iter_state)
+    loader.next_iter_state = None
+    loader._iterator = running

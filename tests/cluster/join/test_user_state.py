@@ -1,0 +1,262 @@
+"""`gm.join(state=...)`: the data of a restarted worker goes on where it was."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import subprocess
+import sys
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+import gossamer as gm
+from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.storage.user_state import USER_FILE, user_tensors
+from gossamer.errors import ConfigError
+from harnesses.joining import PATIENCE_S, coordinator
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+METHOD = gm.LocalSGD(inner_steps=2)
+
+
+class Holder:
+    def __init__(self, value: Any = None) -> None:
+        self.value = value
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"value": self.value}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.value = state["value"]
+
+
+def shuffled(seed: int = 0, **options: Any) -> Any:
+    torch.manual_seed(seed)
+    return StatefulDataLoader([{"n": n} for n in range(21)], 3, shuffle=True, **options)
+
+
+def stream(folder: Path) -> Any:
+    import datasets
+
+    files = [folder / f"{part}.jsonl" for part in range(2)]
+    for part, file in enumerate(files):
+        file.write_text("".join(f'{{"n": {100 * part + n}}}\n' for n in range(9)))
+    return datasets.IterableDataset.from_json(list(map(str, files)), cache_dir=str(folder))
+
+
+LOADERS: dict[str, Callable[[Path], Any]] = {
+    "shuffled": lambda _: shuffled(),
+    "processes": lambda _: shuffled(num_workers=2),
+    "stream": lambda folder: stream(folder).repeat(None),
+    "loader of a stream": lambda folder: StatefulDataLoader(
+        stream(folder).repeat(None), 2, num_workers=2
+    ),
+}
+
+
+def batches(loader: Any) -> Iterator[Any]:
+    while True:
+        for batch in loader:
+            yield torch.as_tensor(batch["n"]).tolist()
+
+
+def train(address: str, loader: Any, until: Callable[[list[Any]], bool], **options: Any) -> Any:
+    """Return the batches that a worker has trained on."""
+    model, seen = nn.Linear(1, 1), []
+    run = gm.join(address, method=METHOD, model=model, state={"data": loader}, **options)
+    run.use(model)  # as the Trainers' callbacks do
+    with run:
+        source = batches(loader)
+        while not run.over and not until(seen):
+            seen.append(next(source))
+            run.step()
+    return seen
+
+
+def state_of(**objects: Any) -> UserState:
+    state = UserState(ALONE)
+    state.add(objects)
+    state.check()
+    return state
+
+
+def save(state: UserState, folder: Path) -> None:
+    write_tensors(folder / USER_FILE, user_tensors(state.take(pytest.fail)))
+
+
+def test_values_come_back_with_their_types() -> None:
+    state = {
+        "python": random.Random(0).getstate(),
+        "numpy": [np.random.RandomState(0).get_state(), np.random.PCG64(0).state, np.float32(2)],
+        (1, b"key"): [b"", b"\x80", {3}, deque([(), {}], 5), Counter("aab"), float("inf"), None],
+        "tensor": {"tuple": torch.arange(6).view(2, 3).T.bfloat16(), 0: torch.empty(0)},
+    }
+    assert repr(decode_state(encode_state(state))) == repr(state)
+
+
+@pytest.mark.parametrize("kind", LOADERS)
+@pytest.mark.processes
+def test_a_resumed_worker_reads_the_batches_of_an_uninterrupted_loop(
+    kind: str, tmp_path: Path
+) -> None:
+    def start(steps: int) -> Any:
+        loader = LOADERS[kind](tmp_path)
+        return train(address, loader, lambda seen: len(seen) == steps, folder=tmp_path)
+
+    with coordinator(tmp_path, METHOD, workers=1, rounds=12, linger_s=0.0) as address:
+        # The eleventh step is in no checkpoint. The second start saves again before any step.
+        seen = start(11)[:10] + start(0) + start(99)
+    assert seen == list(islice(batches(LOADERS[kind](tmp_path)), 24))
+    label = json.loads((tmp_path / "worker-000/round-000012/state.json").read_text())
+    assert label["schema_version"] == 4
+
+
+def test_a_joiner_on_a_new_disk_has_its_own_position_and_not_its_donors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    done, kinds = threading.Event(), []
+    own = {"worker": 1, "folder": f"file://{tmp_path}/bucket"}
+    first, second, donors = shuffled(1), shuffled(2), shuffled(3)
+    with (
+        coordinator(tmp_path, METHOD, workers=2, rounds=10**6, linger_s=0.0) as address,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        donor = thread.submit(
+            train, address, donors, lambda _: done.wait(0.02), worker=0, folder="donor"
+        )
+        try:
+            seen = train(address, first, lambda seen: len(seen) == 4, **own)
+            shutil.rmtree("runs")
+            own["events"] = lambda kind, _: kinds.append(kind)
+            seen += train(address, second, lambda seen: len(seen) == 6, **own)
+        finally:
+            done.set()
+        donor.result(PATIENCE_S)
+    assert "joined" in kinds
+    assert seen == list(islice(batches(shuffled(1)), 10))
+
+
+@pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.processes
+def test_a_loop_that_is_under_way_goes_back_with_the_run(num_workers: int, tmp_path: Path) -> None:
+    loader = shuffled(num_workers=num_workers)
+    state, source = state_of(data=loader), batches(loader)
+    for _ in range(2):  # the second checkpoint is of the iterator that has gone back
+        next(source)
+        state.stepped()
+        save(state, tmp_path)
+        abandoned = list(islice(source, 9))
+        state.load(tmp_path, pytest.fail)
+        assert list(islice(source, 9)) == abandoned
+
+
+def test_what_cannot_be_stored_is_refused_before_the_run(tmp_path: Path) -> None:
+    def join(state: Any) -> None:
+        with coordinator(tmp_path, METHOD, workers=1, rounds=1, linger_s=0.0) as address:
+            gm.join(address, method=METHOD, model=nn.Linear(1, 1), state=state).start().finish()
+
+    with pytest.raises(ConfigError, match="by name"):
+        join(shuffled())
+    with pytest.raises(ConfigError, match=r"'data'.*StatefulDataLoader.*got DataLoader"):
+        join({"data": torch.utils.data.DataLoader([1])})
+    with pytest.raises(ConfigError, match=r"'mix'.*\['value'\]\[1\] is of type Random"):
+        join({"mix": Holder([0, random.Random()])})
+
+
+@pytest.mark.processes
+def test_what_cannot_be_restored_is_named(tmp_path: Path) -> None:
+    save(state_of(data=shuffled(num_workers=1)), tmp_path)
+    with pytest.raises(ConfigError, match=f"'data'.*{tmp_path}"):
+        state_of(data=shuffled()).load(tmp_path, pytest.fail)
+    told: list[str] = []
+    state_of(other=Holder()).load(tmp_path, told.append)
+    assert len(told) == 2 and "'data'" in told[0] and "'other'" in told[1]
+
+
+@pytest.mark.processes
+def test_a_stream_that_only_other_processes_read_is_warned_of(tmp_path: Path) -> None:
+    data, told = stream(tmp_path), []
+    state = state_of(data=data)
+    next(iter(torch.utils.data.DataLoader(data, num_workers=1)))
+    state.stepped()
+    state.take(told.append)
+    assert len(told) == 1 and "StatefulDataLoader" in told[0]
+
+
+def test_the_stream_of_a_restarted_trainer_goes_on(
+    tmp_path: Path, recwarn: pytest.WarningsRecorder
+) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    from gossamer.integrations import GossamerCallback
+
+    seen = []
+
+    class Noting(nn.Linear):
+        def forward(self, n: Any) -> Any:
+            seen.extend(n.tolist())
+            return {"loss": self.weight.sum()}
+
+    for rounds in (1, 2):
+        model, data = Noting(1, 1), stream(tmp_path).repeat(None)
+        with coordinator(tmp_path, METHOD, workers=1, rounds=rounds, linger_s=0.0) as address:
+            run = gm.join(
+                address, method=METHOD, model=model, folder=tmp_path, state={"data": data}
+            )
+            arguments = TrainingArguments(
+                str(tmp_path), max_steps=run.num_steps, per_device_train_batch_size=1,
+                save_strategy="no", report_to="none",
+            )  # fmt: skip
+            Trainer(model, arguments, train_dataset=data, callbacks=[GossamerCallback(run)]).train()
+    assert seen == [0, 1, 3, 4]  # the Trainer had read one batch ahead
+    assert not [warning for warning in recwarn if "begins anew" in str(warning.message)]
+
+
+TWO_RANKS = """
+import os, sys, torch, torch.distributed as dist, gossamer as gm
+from torch.distributed.fsdp import fully_shard
+from torchdata.stateful_dataloader import StatefulDataLoader
+address, folder = sys.argv[1:]
+rank = int(os.fork() == 0)
+dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
+seen = []
+for start in range(2):
+    model, average = (fully_shard(torch.nn.Linear(2, 3)) for _ in range(2))
+    loader = StatefulDataLoader(range(100), 1 + rank)
+    with gm.join(address, method=gm.LocalSGD(inner_steps=2), model=model, folder=folder,
+                 site=dist.group.WORLD, state={"data": loader, "average": average}) as run:
+        if start:
+            assert average.weight.full_tensor().equal(before)
+        before = average.weight.full_tensor()
+        for _, batch in zip(range(2), loader):
+            seen += batch.tolist()
+            run.step()
+assert seen == list(range(4 * (1 + rank))), seen
+os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.processes
+def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(tmp_path: Path) -> None:
+    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
+        subprocess.run([sys.executable, "-c", TWO_RANKS, address, tmp_path], check=True)
+    told: list[str] = []
+    state_of(data=Holder()).load(tmp_path / "worker-000/round-000002", told.append)
+    assert "'data'" in told[-1] and "from 2 to 1" in told[-1]
