@@ -163,11 +163,25 @@ class Work(Protocol):
     def configuration(self) -> dict[str, Any]:
         """Return what all processes of the run must have in common."""
 
+    @property
+    def recipe(self) -> Mapping[str, Any] | None:
+        """Return the tables that the model is built from; None for a user's own loop."""
+
     def build_engine(self) -> StepEngine:
         """Return the engine that trains the model. Raises `ConfigError`."""
 
     def write_model(self, root: Path, replica: Replica) -> None:
         """Write the trained model to a worker's folder."""
+
+
+class SyncerWork(Work, Protocol):
+    """The job of a syncer."""
+
+    def on_host(self) -> SyncerWork:
+        """Return this job for a process that does not train."""
+
+    def build_evaluator(self) -> Engine | None:
+        """Return an engine with the model's first values; None if only the learners have them."""
 
 
 def _accepts_released_arguments(cls: type[J]) -> type[J]:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors, worker_folder
-from gossamer.cluster.process import worker as worker_module
+from gossamer.cluster.process import user_worker as worker_module
 from gossamer.comm.context import Context
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag

@@ -48,6 +48,7 @@ class UserJob:
     own: UserEngine
 
     result = "model"
+    recipe = None
     starts_differ = True
     step_time_s = 0.0
     tape = True

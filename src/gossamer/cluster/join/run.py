@@ -55,7 +55,7 @@ from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.process.base import LONG_VECTOR, Events, silent
-from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
@@ -350,7 +350,7 @@ class Run:
         self._begun = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._process: WorkerProcess | None = None
+        self._process: UserWorkerProcess | None = None
         self._reserved: Reserved | None = None
         self._holder: socket.socket | None = None  # reserves the index while it is open
         self._is_inside = self._has_left = self._has_reported_end = False
@@ -725,7 +725,7 @@ class Run:
                 checkpoint_every=options.checkpoint_every,
                 own=self._own,
             )
-            self._process = WorkerProcess(
+            self._process = UserWorkerProcess(
                 work,
                 ProcessLink(
                     options.address,

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, TypeVar
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
-from gossamer.cluster.job import Job, StepEngine, Work, spec_of
+from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
@@ -441,7 +441,7 @@ class Process(Participant):
         if self._checkpoints is not None and entry.start != "over":
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
         if self._runs_home is not None and entry.start == "seed":
-            option = "--out {}" if isinstance(self.job, Job) else 'folder="{}"'
+            option = 'folder="{}"' if self.job.recipe is None else "--out {}"
             chosen = OuterValues._fields if is_auto(self._given_job.method) else ()
             search = partial(restart_warning, option=option, ignored=chosen)
             known = self._runs_home, self.run_id, self.job.configuration

@@ -22,7 +22,7 @@ from typing import Any
 from torch import nn
 
 from gossamer.cluster.coordinator import client
-from gossamer.cluster.job import Job, StepEngine, Work
+from gossamer.cluster.job import StepEngine, SyncerWork
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
@@ -67,7 +67,7 @@ class SyncerProcess(Process):
 
     def __init__(
         self,
-        job: Work,
+        job: SyncerWork,
         link: ProcessLink,
         *,
         folder: Path,
@@ -80,15 +80,16 @@ class SyncerProcess(Process):
                 f"{job.method.name} has {count} syncers (from 0), there is no syncer {index}"
             )
         self.index = index
-        super().__init__(job.on_host() if isinstance(job, Job) else job, link, events)
+        job = job.on_host()
+        self._build_evaluator = job.build_evaluator
+        super().__init__(job, link, events)
         self._home = Home(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
 
     def _build(self) -> tuple[StepEngine, Replica]:
-        if isinstance(self.job, Job):
-            free = free_host_bytes()
-            evaluator = self.job.build_evaluator()
+        free = free_host_bytes()
+        if (evaluator := self._build_evaluator()) is not None:
             if (replica := self._take_share(evaluator.layout, free)) is not None:
                 self._model = evaluator.model
                 return NoModel(), replica
@@ -164,9 +165,12 @@ class SyncerProcess(Process):
         return state
 
     def _take_first_values(self, state: MethodState) -> None:
-        assert isinstance(self.job, Job) and self._share is not None
+        assert self._share is not None
         if self._model is None:  # it was evicted, and starts over
-            self._model = self.job.build_evaluator().model
+            evaluator = self._build_evaluator()
+            assert evaluator is not None
+            self._model = evaluator.model
+            del evaluator
         copy_share(self._model, self._replica.layout, self._share, state_tensors(state)["point"])
         self._free_model()
 

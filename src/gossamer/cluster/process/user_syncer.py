@@ -49,6 +49,7 @@ class UserSyncerJob:
     settings: SharedSettings
 
     result = "model"
+    recipe = None
     starts_differ = True
     step_time_s = 0.0
     checkpoint_every = 1
@@ -61,6 +62,12 @@ class UserSyncerJob:
     @cached_property
     def configuration(self) -> dict[str, Any]:
         return user_configuration(self.method, self.training, self.settings)
+
+    def on_host(self) -> UserSyncerJob:
+        return self
+
+    def build_evaluator(self) -> None:
+        """Build nothing: the learners send the layout and the first values."""
 
     def build_engine(self) -> NoModel:
         return NoModel()

@@ -3,10 +3,6 @@
 A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`). On a
 signal it ends when the newest one is written. If it has rounds that no checkpoint has, it completes
 its round and saves it, which needs no coordinator.
-
-Programs with `gossamer.join` have no launcher to average their models, so unless
-`Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
-tape. A worker that returns after another has finished saves no model.
 """
 
 from __future__ import annotations
@@ -20,24 +16,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
-from gossamer.cluster.job import Job, StatefulEngine, Work, spec_of
+from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
-from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_final, read_summary, write_summary
+from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
-from gossamer.comm.final_average import average_replicas
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import settle, shared_tensors, state_tensors
+from gossamer.comm.state import settle, shared_tensors
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
@@ -56,7 +47,6 @@ from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
-from gossamer.training.layout import gather
 from gossamer.training.trial_export import check_export
 from gossamer.utils.run_files import FINAL, worker_name
 
@@ -79,6 +69,7 @@ class WorkerProcess(Process, Worker):
 
     finished = "did the last round"
     handles_signals = False  # in a user's program: they call `end_after_round`
+    _second_signal_note = " (again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
     _saver: Saver | None = None  # of those checkpoints
@@ -132,7 +123,7 @@ class WorkerProcess(Process, Worker):
             completed = self.progress.rounds_completed
             self._ends_when_written = self._saver.writing_round == completed
             self.progress.report_now.set()  # a launcher waits for a worker that reports this
-            again = " (again: at once)" if isinstance(self.job, Job) else ""
+            again = self._second_signal_note
             if self._ends_when_written:
                 self._warn(f"round {completed} is being saved: ending when that is done{again}")
                 self._saver.when_written(self.progress.report_now.set)
@@ -202,7 +193,7 @@ class WorkerProcess(Process, Worker):
             "run_id": self.run_id,
             "world": "cluster",
             "settings": self.job.configuration,
-            "recipe": dict(self.job.recipe) if isinstance(self.job, Job) else None,
+            "recipe": None if self.job.recipe is None else dict(self.job.recipe),
         }
 
     def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
@@ -302,128 +293,21 @@ class WorkerProcess(Process, Worker):
     # ------------------------------------------------------------------------------------------ run
 
     async def _run_method(self, state: MethodState) -> None:
-        if isinstance(self.job, Job) or not self._method.num_syncers:
-            await self._train_and_average(state)
-            return
-        assert self._ctx is not None
-
-        async def first_values(slices: Sequence[slice]) -> Tensor:
-            anchor = state_tensors(state)["anchor"]  # what it has last had from the syncers
-            copy = partial(gather, anchor, slices)
-            return await self._compute_in_thread(copy) if self._is_large else copy()
-
-        answering = asyncio.create_task(
-            answer_syncers(
-                self._transport, self._method, self._ctx.syncers, self._replica.layout, first_values
-            )
-        )
-        tasks = [answering]
-        if self._method.ends_by_tokens and self.job.training.tokens is None:
-            watch = warn_of_idling(self._client, self.progress, state.rounds_completed, self._warn)
-            tasks.append(asyncio.create_task(watch))
-        try:
-            await self._train_and_average(state)
-        finally:
-            for ended in [task for task in tasks if not task.cancel()]:
-                ended.result()
-
-    async def _train_and_average(self, state: MethodState) -> None:
         self.progress.start_clock()
         self.progress.starting = True
         assert self._ctx is not None
-        ends_with_average = not isinstance(self.job, Job) and not self._method.workers_agree
-        average = self._saved_average(state) if ends_with_average else None
-        if self.root is not None and average is None:  # the run had ended, and is extended
-            (self.root / FINAL).unlink(missing_ok=True)
+        self._remove_stale_result(state)
         with self._taped(self._ctx, moments_of=self._moments_of):
             try:
                 await super()._run_method(state)
             finally:
                 if self._saver is not None:
                     await self._saver.close()
-        if average is not None:
-            await self._in_thread("loading the final average", read_final, average, self._replica)
-        elif ends_with_average:
-            await self._run_as_member(self._average_models())
-            await self._settle()
 
-    async def _average_models(self) -> None:
-        """Replace this worker's model by the mean of all, as its user's program continues with it.
-
-        The checkpoints keep the worker's own values, from which a longer run continues.
-        Raises `TooLate` if the others have finished without this worker.
-        """
-        ctx = self._ctx
-        assert ctx is not None
-        if self._out_of_sync is not None:
-            raise self._out_of_sync
-        self._check_none_finished()
-        ctx.end_method()
-        if ctx.syncers:
-            await self._wait_for_learners(ctx)
-        last = ctx.planned_round(ctx.num_rounds)
-        has_drifted = bool(self.drift)
-        try:
-            workers = await average_replicas(ctx, last, has_drifted, spec_of(self.job).num_peers)
-        except OutOfSync:
-            self._check_none_finished()  # if one has, there is no run left to join again
-            raise
-        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
-            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
-
-    async def _wait_for_learners(self, ctx: WorkerContext) -> None:
-        """Wait until the other learners have done their rounds, which may take many deadlines.
-
-        Raises `Interrupted` on a stop or drain, and `TooLate` as `_check_none_finished` does.
-        """
-        done = DoneLearners(self._transport)
-        announce_at_s = began_s = time.monotonic()
-        ask_at_s = began_s + self._report_every_s
-        seen = 0
-        while True:
-            if time.monotonic() >= ask_at_s:
-                with suppress(TimeoutError):  # the coordinator is away
-                    async with asyncio.timeout(self._report_every_s):
-                        done.note_status(await self._client.status())
-                ask_at_s = time.monotonic() + self._report_every_s
-            view = self._newest_view()
-            others = {*view.running_workers(), *view.joining_workers()} - {self.peer_id}
-            awaited = done.still_training(view, sorted(others))
-            if not awaited or time.monotonic() >= announce_at_s:
-                announce_at_s = time.monotonic() + REPEAT_S
-                done.announce([*others, *view.running_syncers()], self.incarnation)
-            if not awaited:
-                return
-            if self.peer_id in view.leaving:
-                raise Interrupted(
-                    "shut down gracefully after its last round, before the final average"
-                )
-            self._check_none_finished()
-            if time.monotonic() - began_s > ctx.deadline:
-                ctx.warn_once(
-                    "final average",
-                    f"this worker has done its rounds, and waits for worker "
-                    f"{', '.join(map(str, awaited))} to average the models",
-                )
-            seen = await ctx.mail(seen, REPEAT_S)
-
-    def _check_none_finished(self) -> None:
-        """Raise `TooLate` if another worker has ended with the run's model."""
-        view = self._newest_view()
-        late = {entry.worker for entry in view.entries if entry.start == "over"}
-        if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
-            raise self._too_late()
-
-    def _saved_average(self, state: MethodState) -> Path | None:
-        """Return the file with the final average, if this worker has finished this run before."""
-        if self.root is None or state.rounds_completed < self.job.training.rounds:
-            return None
-        summary, path = read_summary(self.root), self.root / FINAL
-        if "generation" not in summary:  # the first release saved the worker's own weights there
-            return None
-        is_same_run = summary.get("run_id") == self.run_id
-        is_same_round = summary.get("rounds_completed") == state.rounds_completed
-        return path if is_same_run and is_same_round and path.is_file() else None
+    def _remove_stale_result(self, state: MethodState) -> None:
+        """Remove the final weights of a run that had ended, and is extended."""
+        if self.root is not None:
+            (self.root / FINAL).unlink(missing_ok=True)
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()

@@ -1,0 +1,155 @@
+"""The worker of a user's own loop: it answers its syncers, and ends with the final average.
+
+Programs with `gossamer.join` have no launcher to average their models, so unless
+`Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
+tape. A worker that returns after another has finished saves no model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from torch import Tensor
+
+from gossamer.cluster.job import spec_of
+from gossamer.cluster.process.idling import warn_of_idling
+from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.results import read_final, read_summary
+from gossamer.comm.context import MethodState
+from gossamer.comm.final_average import average_replicas
+from gossamer.comm.state import state_tensors
+from gossamer.errors import Interrupted, OutOfSync
+from gossamer.runtime.context import WorkerContext
+from gossamer.training.layout import gather
+from gossamer.utils.run_files import FINAL
+
+
+class UserWorkerProcess(WorkerProcess):
+    """A worker in a user's program; see `WorkerProcess` and `user_learners`."""
+
+    _second_signal_note = ""
+
+    async def _run_method(self, state: MethodState) -> None:
+        if not self._method.num_syncers:
+            await self._train_and_average(state)
+            return
+        assert self._ctx is not None
+
+        async def first_values(slices: Sequence[slice]) -> Tensor:
+            anchor = state_tensors(state)["anchor"]  # what it has last had from the syncers
+            copy = partial(gather, anchor, slices)
+            return await self._compute_in_thread(copy) if self._is_large else copy()
+
+        answering = asyncio.create_task(
+            answer_syncers(
+                self._transport, self._method, self._ctx.syncers, self._replica.layout, first_values
+            )
+        )
+        tasks = [answering]
+        if self._method.ends_by_tokens and self.job.training.tokens is None:
+            watch = warn_of_idling(self._client, self.progress, state.rounds_completed, self._warn)
+            tasks.append(asyncio.create_task(watch))
+        try:
+            await self._train_and_average(state)
+        finally:
+            for ended in [task for task in tasks if not task.cancel()]:
+                ended.result()
+
+    async def _train_and_average(self, state: MethodState) -> None:
+        average = self._saved_average(state)
+        await super()._run_method(state)
+        if average is not None:
+            await self._in_thread("loading the final average", read_final, average, self._replica)
+        elif not self._method.workers_agree:
+            await self._run_as_member(self._average_models())
+            await self._settle()
+
+    def _remove_stale_result(self, state: MethodState) -> None:
+        if self._saved_average(state) is None:
+            super()._remove_stale_result(state)
+
+    async def _average_models(self) -> None:
+        """Replace this worker's model by the mean of all, as its user's program continues with it.
+
+        The checkpoints keep the worker's own values, from which a longer run continues.
+        Raises `TooLate` if the others have finished without this worker.
+        """
+        ctx = self._ctx
+        assert ctx is not None
+        if self._out_of_sync is not None:
+            raise self._out_of_sync
+        self._check_none_finished()
+        ctx.end_method()
+        if ctx.syncers:
+            await self._wait_for_learners(ctx)
+        last = ctx.planned_round(ctx.num_rounds)
+        has_drifted = bool(self.drift)
+        try:
+            workers = await average_replicas(ctx, last, has_drifted, spec_of(self.job).num_peers)
+        except OutOfSync:
+            self._check_none_finished()  # if one has, there is no run left to join again
+            raise
+        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
+            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+
+    async def _wait_for_learners(self, ctx: WorkerContext) -> None:
+        """Wait until the other learners have done their rounds, which may take many deadlines.
+
+        Raises `Interrupted` on a stop or drain, and `TooLate` as `_check_none_finished` does.
+        """
+        done = DoneLearners(self._transport)
+        announce_at_s = began_s = time.monotonic()
+        ask_at_s = began_s + self._report_every_s
+        seen = 0
+        while True:
+            if time.monotonic() >= ask_at_s:
+                with suppress(TimeoutError):  # the coordinator is away
+                    async with asyncio.timeout(self._report_every_s):
+                        done.note_status(await self._client.status())
+                ask_at_s = time.monotonic() + self._report_every_s
+            view = self._newest_view()
+            others = {*view.running_workers(), *view.joining_workers()} - {self.peer_id}
+            awaited = done.still_training(view, sorted(others))
+            if not awaited or time.monotonic() >= announce_at_s:
+                announce_at_s = time.monotonic() + REPEAT_S
+                done.announce([*others, *view.running_syncers()], self.incarnation)
+            if not awaited:
+                return
+            if self.peer_id in view.leaving:
+                raise Interrupted(
+                    "shut down gracefully after its last round, before the final average"
+                )
+            self._check_none_finished()
+            if time.monotonic() - began_s > ctx.deadline:
+                ctx.warn_once(
+                    "final average",
+                    f"this worker has done its rounds, and waits for worker "
+                    f"{', '.join(map(str, awaited))} to average the models",
+                )
+            seen = await ctx.mail(seen, REPEAT_S)
+
+    def _check_none_finished(self) -> None:
+        """Raise `TooLate` if another worker has ended with the run's model."""
+        view = self._newest_view()
+        late = {entry.worker for entry in view.entries if entry.start == "over"}
+        if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
+            raise self._too_late()
+
+    def _saved_average(self, state: MethodState) -> Path | None:
+        """Return the file with the final average, if this worker has finished this run before."""
+        if self._method.workers_agree:
+            return None
+        if self.root is None or state.rounds_completed < self.job.training.rounds:
+            return None
+        summary, path = read_summary(self.root), self.root / FINAL
+        if "generation" not in summary:  # the first release saved the worker's own weights there
+            return None
+        is_same_run = summary.get("run_id") == self.run_id
+        is_same_round = summary.get("rounds_completed") == state.rounds_completed
+        return path if is_same_run and is_same_round and path.is_file() else None
