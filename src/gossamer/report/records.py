@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
+from gossamer.events import INCIDENTS
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
@@ -46,6 +48,7 @@ _FAULTS = frozenset(
         "waiting",
         "failed",
         "stopped",
+        *INCIDENTS,
     )
 )
 # Settings in which runs may differ that are compared over seeds: they change rounding at most.
@@ -92,6 +95,9 @@ class Record:
         state: "finished", "running", "stopped after round 7", or how it has failed.
         events: of its `metrics.jsonl`.
         pairs: the rates that its processes achieved; of a worker those to it and to the syncers.
+        sites: each worker's figures in each round of a real run; see `RunFold.sites`.
+        abandoned: such rows of the rounds that the run has gone back behind.
+        run: in a worker's record, that of its whole run.
     """
 
     label: str
@@ -101,6 +107,20 @@ class Record:
     state: str
     events: Sequence[Event]
     pairs: Sequence[Pair] = ()
+    sites: Mapping[int, Sequence[Event]] = field(default_factory=dict)
+    abandoned: Sequence[Event] = ()
+    run: Record | None = None
+
+    @classmethod
+    def of_fold(
+        cls, fold: RunFold, label: str, path: Path, about: Event, settings: Event
+    ) -> Record:
+        """Return the record of a real run; `about` adds to its row, such as the method."""
+        events = fold.events()
+        pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
+        row = {"label": label, **fold.row(), **about}
+        record = cls(printable(label), path, row, settings, fold.state(), events, pairs)
+        return replace(record, sites=fold.sites(), abandoned=list(fold.abandoned))
 
     @property
     def folder(self) -> RunFolder:

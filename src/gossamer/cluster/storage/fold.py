@@ -1,0 +1,309 @@
+"""The fold of the events of any set of processes into the record of their run.
+
+It has no clock and no disk. Launchers and journals feed it as the run goes, and take each round
+from `complete`. Readers feed it from gathered journals or the coordinator's history, in the order
+of time, and take `events`.
+
+Rounds that the run does again, after a rollback or a resume from an earlier checkpoint, move to
+`abandoned`. Their samples, bytes and time stay in the totals, as they were spent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
+from operator import itemgetter
+from typing import Any
+
+from gossamer.cluster.storage.totals import RunTotals
+from gossamer.events import ENDINGS
+
+Event = dict[str, Any]
+Fields = Mapping[str, Any]
+
+_SERIES = ("loss", "tokens_per_s", "learning_rate", "update_norm", "goodput", "utilization")
+
+
+class RunFold:
+    """The rounds, absences, totals and state of a run.
+
+    Args:
+        num_workers: the number that the run was planned for.
+        earlier: the last event with totals of the session that this one resumes.
+        num_syncers: syncers have the peer ids after the workers'.
+        keeps: False forgets what `complete` has returned, so that memory does not grow.
+    """
+
+    def __init__(
+        self,
+        num_workers: int,
+        earlier: Fields | None = None,
+        *,
+        num_syncers: int = 0,
+        keeps: bool = True,
+    ) -> None:
+        self._num_workers = num_workers
+        self._syncers = range(num_workers, num_workers + num_syncers)
+        self._keeps = keeps
+        self._totals = RunTotals({} if earlier is None else earlier["totals"])
+        self._latest_s = 0.0 if earlier is None else float(earlier["time_s"])
+        self.rounds_reported = 0 if earlier is None else int(earlier["round"])
+        self._rows: dict[int, dict[int, Event]] = {}  # by round and worker
+        self._evaluations: dict[int, dict[int | None, Event]] = {}  # likewise; None: disagreement
+        self._passed: dict[int, int] = {}  # worker: rounds completed
+        self._joined_at: dict[int, int] = {}  # worker: the round whose result it was given
+        self._generation = 0
+        self._began_at: dict[int, int] = {}  # generation: the round that it resumed from
+        self._absent: set[int] = set()
+        self._endings: dict[int, Event] = {}
+        self._others: list[Event] = []
+        self.abandoned: list[Event] = []
+        """The rows of `sites` that the run has gone back behind."""
+
+    # -------------------------------------------------------------------------------------- feeding
+
+    def add(
+        self,
+        kind: str,
+        fields: Fields,
+        *,
+        time_s: float,
+        worker: int | None = None,
+        generation: int | None = None,
+    ) -> None:
+        """Take an event. A "boundary" needs only `round`; figures that it lacks stay unknown.
+
+        Args:
+            time_s: the run's time of the event.
+            worker: the peer id of its process; None for the coordinator. `fields["worker"]` wins.
+            generation: that of its process; None: the newest.
+        """
+        worker = fields.get("worker", worker)
+        generation = self._generation if generation is None else generation
+        if worker is not None and kind in ("boundary", "reported"):
+            self._boundary(worker, fields, time_s, generation)
+            return
+        event = {**fields, "kind": kind, "time_s": time_s}
+        if worker is not None:
+            event["worker"] = worker
+        if kind in ("held_out", "disagreement"):
+            self._begin(generation, fields["round"] - 1)
+            if self._keeps and not self._is_outdated(generation, fields["round"]):
+                own = worker if kind == "held_out" else None
+                self._evaluations.setdefault(fields["round"], {})[own] = event
+            return
+        if kind == "rollback":
+            self._begin(fields.get("generation", generation), fields["to_round"], for_all=True)
+        is_news = worker is None or self._follow(worker, event, fields)
+        if is_news and self._keeps:
+            self._others.append(event)
+
+    def _follow(self, worker: int, event: Event, fields: Fields) -> bool:
+        """Follow a process's coming and going; return whether the event belongs in the record."""
+        kind = event["kind"]
+        was_absent = worker in self._absent
+        if kind == "started":
+            self._totals.restart(worker)
+            self._passed.pop(worker, None)
+        elif kind == "lost":
+            self._absent.add(worker)
+            return not was_absent or "cause" in event  # each of its peers reports it
+        elif kind in ("joined", "resumed", "entry"):
+            self._absent.discard(worker)
+            if kind == "joined" and event.get("donor") is not None:
+                self._joined_at[worker] = event["round"]
+            return was_absent or kind != "resumed"
+        elif kind in ("merged", *ENDINGS):
+            self._totals.report(worker, fields)
+            if worker not in self._syncers:
+                self._endings[worker] = event
+                self._latest_s = max(self._latest_s, event["time_s"])
+            return bool(kind == "failed")
+        return True
+
+    def _boundary(self, worker: int, fields: Fields, time_s: float, generation: int) -> None:
+        index = fields["round"]
+        activity = fields.get("activity")
+        row = {name: fields.get(name) for name in _SERIES}
+        # A process also passes a boundary before its first round.
+        is_given = self._joined_at.pop(worker, None) == index
+        has_trained = not is_given and (row["loss"] is not None or activity is not None)
+        self._begin(generation, index - has_trained)
+        rate = self._totals.report(worker, fields)
+        self._latest_s = max(self._latest_s, time_s)
+        if row["tokens_per_s"] is None:
+            row["tokens_per_s"] = rate
+        row.update(worker=worker, round=index, time_s=time_s, generation=generation)
+        row.update(samples_total=self._totals.samples, bytes_sent_total=self._totals.bytes_sent)
+        row["blocked_s"] = (activity or fields).get("blocked_s")
+        if activity is not None and self._keeps:
+            about = {"kind": "activity", "worker": worker, "round": index, "time_s": time_s}
+            self._others.append({**about, **activity})
+        if self._is_outdated(generation, index):
+            self._abandon([row])
+            return
+        if index < self._passed.get(worker, 0):
+            self._go_back(index - has_trained, worker)
+        self._passed[worker] = index
+        self._endings.pop(worker, None)
+        is_open = index > (0 if self._keeps else self.rounds_reported)
+        if is_open and not is_given and (has_trained or index not in self._rows):
+            self._rows.setdefault(index, {})[worker] = row
+
+    def _begin(self, generation: int, rounds: int, *, for_all: bool = False) -> None:
+        """Note a generation, if it is new. With syncers each worker resumes from its own round."""
+        if generation <= self._generation:
+            return
+        self._generation = generation
+        self._endings.clear()
+        if for_all or not self._syncers:
+            self._began_at[generation] = rounds
+            self._go_back(rounds)
+            self._passed = {worker: min(done, rounds) for worker, done in self._passed.items()}
+            self.rounds_reported = min(self.rounds_reported, rounds)
+
+    def _is_outdated(self, generation: int, index: int) -> bool:
+        return generation < self._generation and any(
+            later > generation and index > rounds for later, rounds in self._began_at.items()
+        )
+
+    def _go_back(self, rounds: int, worker: int | None = None) -> None:
+        """Abandon what a worker, or the whole run, has done after so many rounds."""
+        self._abandon(_take_after(self._rows, rounds, worker))
+        _take_after(self._evaluations, rounds, worker)
+
+    def _abandon(self, rows: list[Event]) -> None:
+        if self._keeps:
+            self.abandoned += rows
+
+    # ------------------------------------------------------------------------------ as the run goes
+
+    def complete(self, taking_part: Sequence[int], time_s: float) -> list[Event]:
+        """Return the fields of each round that all of `taking_part` have newly completed."""
+        done = min((self._passed.get(worker, -1) for worker in taking_part), default=-1)
+        found = []
+        for index in range(self.rounds_reported + 1, done + 1):
+            rows = self._rows.get(index, {}) if self._keeps else self._rows.pop(index, {})
+            self.rounds_reported = index
+            event = _means(list(rows.values())) | self.standing(time_s)
+            event["utilization"] = self._totals.sum().utilization or event["utilization"]
+            event["samples_total"] = self._totals.samples
+            event["bytes_sent_total"] = self._totals.bytes_sent
+            found.append(event)
+        return found
+
+    def standing(self, time_s: float) -> Event:
+        """Return the work so far, of incomplete rounds too, from which a resumed run continues."""
+        totals = asdict(self._totals.sum())
+        return {"round": self.rounds_reported, "time_s": time_s, "totals": totals}
+
+    # ----------------------------------------------------------------------------------- the record
+
+    def sites(self) -> dict[int, list[Event]]:
+        """Return each worker's rows, by rising round.
+
+        A row has `worker`, `round`, `time_s` and `generation`, and `loss`, `tokens_per_s`,
+        `learning_rate`, `update_norm`, `goodput`, `utilization` and `blocked_s`, which may be None.
+        """
+        found: dict[int, list[Event]] = {}
+        for index in sorted(self._rows):
+            for worker, row in self._rows[index].items():
+                found.setdefault(worker, []).append(row)
+        return dict(sorted(found.items()))
+
+    def events(self) -> list[Event]:
+        """Return the run's events by time, with one "round" and "measure" for all sites."""
+        return sorted([*self._others, *self._rounds(), *self._measures()], key=itemgetter("time_s"))
+
+    def _rounds(self) -> list[Event]:
+        found = []
+        end: Event | None = None
+        for index in sorted(self._rows, reverse=True):
+            rows = list(self._rows[index].values())
+            if end is None or rows[-1]["time_s"] <= end["time_s"]:  # no later than the next round
+                end = rows[-1]
+            totals = {name: end[name] for name in ("time_s", "samples_total", "bytes_sent_total")}
+            found.append({"kind": "round", "round": index, **_means(rows), **totals})
+        return found[::-1]
+
+    def _measures(self) -> list[Event]:
+        found = []
+        for index, parts in sorted(self._evaluations.items()):
+            time_s = max(part["time_s"] for part in parts.values())
+            event = {"kind": "measure", "round": index, "time_s": time_s}
+            sites = [part for worker, part in parts.items() if worker is not None]
+            if count := sum(site["count"] for site in sites):
+                sums = [site["loss_sum"] for site in sites]  # a file has None for NaN
+                event["eval_loss"] = None if None in sums else sum(sums) / count
+                event["replica"] = any(site["replica"] for site in sites)
+            if None in parts:
+                event.update(consensus_l2=parts[None]["l2"], js_distance=parts[None].get("js"))
+            found.append(event)
+        return found
+
+    @property
+    def failure(self) -> str | None:
+        """Return what spoilt the run's result or ended its last worker; None if nothing did."""
+        endings = list(self._endings.values())
+        if finished := [event for event in endings if event["kind"] == "end"]:
+            return next((event["failure"] for event in finished if event.get("failure")), None)
+        is_last = bool(endings) and endings[-1]["time_s"] >= self._latest_s
+        return endings[-1].get("reason") if is_last else None
+
+    def state(self) -> str:
+        """Return how the run stands if no process runs: finished, failed or stopped."""
+        if self.failure is not None:
+            return f"failed: {self.failure}"
+        in_order = [event["kind"] for event in self._endings.values() if event["kind"] != "failed"]
+        if in_order[-1:] == ["end"] or ("end" in in_order and not self._syncers):
+            return "finished"
+        return f"stopped after round {max(self._rows, default=0)}"
+
+    def totals(self) -> Event:
+        """Return the sums of a run's summary; its time is that of the workers' last event."""
+        return {**self._totals.summary(self._num_workers), "time_s": self._latest_s}
+
+    def row(self) -> Event:
+        """Return the run's line of a table: its totals, newest round and newest evaluation."""
+        done = max(self._rows, default=0)
+        last = _means(list(self._rows.get(done, {}).values()))
+        measured = {key: value for event in self._measures() for key, value in event.items()}
+        totals = self.totals()
+        return {
+            **{key: value for key, value in measured.items() if key not in ("kind", "round")},
+            **totals,
+            "world": "cluster",
+            "workers": self._num_workers,
+            "rounds_done": done,
+            "train_loss": last["train_loss"],
+            "last_train_loss": last["train_loss"],
+            "utilization": totals["utilization"] or last["utilization"],
+            "goodput": last["goodput"],
+            "failure": self.failure,
+        }
+
+
+def _take_after(table: dict[int, dict[Any, Event]], rounds: int, worker: int | None) -> list[Event]:
+    """Remove and return the entries of later rounds: a worker's, or with None all."""
+    taken = []
+    for index in sorted(index for index in table if index > rounds):
+        taken += [table[index].pop(own) for own in list(table[index]) if worker in (None, own)]
+        if not table[index]:
+            del table[index]
+    return taken
+
+
+def _means(rows: Sequence[Event]) -> Event:
+    """Return the figures of a round from its sites' rows."""
+    losses = [row["loss"] for row in rows if row["loss"] is not None]
+    return {
+        "train_loss": _mean(losses),
+        "workers": len(losses) or len(rows),
+        "utilization": _mean(row["utilization"] for row in rows) or 0.0,
+        "goodput": _mean(row["goodput"] for row in rows),
+    }
+
+
+def _mean(values: Iterable[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return sum(known) / len(known) if known else None
