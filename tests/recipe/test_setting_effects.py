@@ -88,6 +88,8 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "cluster.min_workers": (2, EVERYWHERE),
     "cluster.start_timeout": ("5s", EVERYWHERE),
     "cluster.joiners_per_donor": (1, EVERYWHERE),
+    "cluster.keep_checkpoints": (5, REAL),
+    "cluster.milestone_every": (5, REAL),
     "cluster.coordinator": ("127.0.0.1:7701", REAL),
     "cluster.listen": ("127.0.0.1:7702", REAL),
     "cluster.certificates": ("certs", REAL),

@@ -25,6 +25,8 @@ SETTINGS = (
     "cluster.min_workers",
     "cluster.start_timeout",
     "cluster.joiners_per_donor",
+    "cluster.keep_checkpoints",
+    "cluster.milestone_every",
     "faults.rejoin_moments",
 )
 

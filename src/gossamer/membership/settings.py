@@ -8,10 +8,11 @@ from gossamer.settings import Settings
 from gossamer.utils.units import Duration
 
 FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
+CHECKPOINTS_KEPT = 3  # at least: workers may be a round or two apart, and resume from a common one
 
 
 class FoundingSettings(Settings):
-    """The settings that decide when a run begins and how workers join it."""
+    """The settings that decide when a run begins, how workers join it, and what they keep."""
 
     first_step: Duration = Field(
         default=FIRST_STEP_S,
@@ -32,4 +33,17 @@ class FoundingSettings(Settings):
         default=2,
         ge=1,
         description="number of workers that may copy their state from the same worker at a time",
+    )
+    keep_checkpoints: int = Field(
+        default=CHECKPOINTS_KEPT,
+        ge=CHECKPOINTS_KEPT,
+        le=1000,
+        description="number of newest checkpoints that each worker and syncer keeps, for "
+        "`gossamer rollback`",
+    )
+    milestone_every: int = Field(
+        default=0,
+        ge=0,
+        le=10**9,
+        description="rounds between checkpoints that are never removed; 0: none",
     )
