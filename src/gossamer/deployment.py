@@ -107,6 +107,7 @@ def coordinator_of(
         configuration=configuration,
         method=method,
         run_id=run_id,
+        measure_every=recipe.measure.every,
         begin_again=begin_again,
         note=note,
     )

@@ -22,7 +22,7 @@ import copy
 import inspect
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import fields, is_dataclass
 from functools import wraps
@@ -35,6 +35,13 @@ from torch.utils.data import DistributedSampler, IterableDataset
 
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.run_length import LENGTHS_APART
+from gossamer.cluster.join.trainer_hooks import (
+    StepFigures,
+    share_decisions,
+    share_lightning_decisions,
+    tokens_of,
+    validation_loss,
+)
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.shell import needs_extra
 
@@ -54,6 +61,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     the Trainer stops with the run, after any number of steps if `train.tokens` ends that.
     The other workers wait during evaluations and while the Trainer saves checkpoints.
     A worker that joins later or returns shuffles its data in another order.
+    Its evaluations are the run's held-out loss, and early stopping ends the run for all.
     If `train()` fails or is interrupted, the worker leaves the run at once.
 
     Args:
@@ -67,7 +75,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._run = run
         self._pause_at_most = pause_at_most
         self._pause = ExitStack()  # the announced work, until the next step
-        self._losses = _Losses()
+        self._figures = StepFigures()
+        self._hooks = ExitStack()  # in the Trainer and its model
         self._has_started = False
         self._lasts_as_the_run = False
         self._has_open_end = False  # the Trainer's epochs are not limited
@@ -147,7 +156,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         is_in_place = self._run.steps_completed in (0, state.global_step)
         if not is_in_place and not self._run._state.has_position_of(train_dataloader):
             _shuffle_anew(train_dataloader, self._run.steps_completed)
-        self._losses.listen(model, _factor(args, self._run._own.ranks_per_batch))
+        trainer = _calling_trainer()
+        self._figures.listen(model, trainer, self._hooks)
+        if trainer is not None:
+            share_decisions(self._run, trainer, self._hooks)
         if args.eval_on_start:
             self._announce("evaluation")
 
@@ -157,10 +169,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Count the step; at the end of a round, wait for the others."""
-        num_samples = self._losses.take_tokens()
+        num_samples = self._figures.take_tokens()
         if num_samples is None:
             num_samples = args.train_batch_size * args.gradient_accumulation_steps
-        if self._run.step(self._losses.take(), num_samples=num_samples):
+        if self._run.step(self._figures.take_loss(), num_samples=num_samples):
             self._follow_run(state, control)
             self._pause_for(control)
             return
@@ -169,6 +181,17 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             flow = import_module("transformers.trainer_callback").DefaultFlowCallback()
             flow.on_step_end(args, state, control)
         control.should_training_stop = True
+
+    def on_evaluate(
+        self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, Any], **others: Any
+    ) -> None:
+        """Report the held-out loss, which each rank has as the mean over the whole site."""
+        if (loss := validation_loss(metrics, ("eval",))) is not None:
+            data = getattr(others.get("eval_dataloader"), "dataset", None)
+            is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
+            share = self._run._own.ranks_per_batch / self._run._site.size
+            count = share * (len(data or ()) if is_sized else 1)
+            self._run._note_held_out(loss * count, count)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Announce an evaluation or checkpoint between epochs, so that the others wait."""
@@ -225,7 +248,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def _leave(self, error: BaseException | None = None) -> None:
         self._pause.close()
-        self._losses.end()
+        self._hooks.close()
         if error is None:
             self._run._leave()
         else:
@@ -240,6 +263,7 @@ class LightningCallback:
     which an optimizer has stepped is an inner step. Give the Trainer `max_steps=run.num_steps`; it
     stops with the run. The other workers wait during validation and while the Trainer saves
     checkpoints. A worker that joins later or returns shuffles its data in another order.
+    A logged `val_loss` is the run's held-out loss, and `EarlyStopping` ends the run for all.
 
     Args:
         run: result of `gm.join`, not entered yet.
@@ -266,6 +290,8 @@ class LightningCallback:
         self._global_step = 0  # the Trainer's, at the last inner step
         self._losses: list[Tensor] = []  # of the batches since then
         self._num_samples = 0
+        self._num_validated = 0  # examples of the validation under way
+        self._hooks = ExitStack()  # in the Trainer's other callbacks
 
     def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Join, after the Trainer has moved the module and loaded its own checkpoint.
@@ -286,6 +312,7 @@ class LightningCallback:
         self._has_started = True
         if trainer.global_step and schedulers and trainer.max_steps > 0:
             _check_resumed(run, "ckpt_path", trainer.global_step, trainer.max_steps)
+        share_lightning_decisions(run, trainer, self._hooks)
         self._lasts_as_the_run = _lasts_as(run, trainer.max_steps)
         self._global_step = trainer.global_step
         if run.over:
@@ -310,7 +337,7 @@ class LightningCallback:
     ) -> None:
         """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
         self._pause.close()
-        tokens = _tokens(batch)  # some methods weight workers by the count
+        tokens = tokens_of(batch)  # some methods weight workers by the count
         self._num_samples += (_batch_size(batch) or 1) if tokens is None else int(tokens)
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):  # Lightning has divided it
@@ -332,6 +359,25 @@ class LightningCallback:
     def on_validation_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Announce the validation, so that the others wait."""
         self._announce("validation")
+        self._num_validated = 0
+
+    def on_validation_batch_start(
+        self,
+        trainer: Any,
+        pl_module: nn.Module,
+        batch: Any,
+        batch_idx: int,
+        dataloader_idx: int = 0,
+    ) -> None:
+        """Count the examples of the first validation set."""
+        if not dataloader_idx:
+            self._num_validated += _batch_size(batch) or 1
+
+    def on_validation_end(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Report the validation loss that the module has logged."""
+        loss = validation_loss(trainer.callback_metrics, ("val", "eval", "loss/val"))
+        count = 0 if loss is None else self._num_validated  # other ranks may have logged one
+        self._run._note_held_out((loss or 0.0) * count, count)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Announce the Trainer's checkpoint, so that the others wait."""
@@ -342,6 +388,7 @@ class LightningCallback:
         run = self._run
         is_over = run.over
         self._pause.close()
+        self._hooks.close()
         run._leave()
         if not is_over:
             advice = "; give it `max_steps=run.num_steps` and no `max_epochs`"
@@ -355,6 +402,7 @@ class LightningCallback:
     def on_exception(self, trainer: Any, pl_module: nn.Module, exception: BaseException) -> None:
         """Leave the run at once, so that the others do not wait for this worker."""
         self._pause.close()
+        self._hooks.close()
         if self._has_started:
             # Python prints nothing for Lightning's exit on SIGTERM, so `finish` has to warn.
             self._run.finish(None if isinstance(exception, SystemExit) else exception)
@@ -385,7 +433,7 @@ def _calling_trainer() -> Any:
     kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
     frame = inspect.currentframe()
     while frame is not None and (frame := frame.f_back) is not None:
-        if frame.f_code.co_name == "__init__" and isinstance(frame.f_locals.get("self"), kind):
+        if isinstance(frame.f_locals.get("self"), kind):
             return frame.f_locals["self"]
     return None
 
@@ -433,15 +481,6 @@ def _check_resumed(run: Run, option: str, step: int, max_steps: int) -> None:
     raise error
 
 
-def _tokens(batch: object) -> Tensor | int | None:
-    """Return the number of a batch's `input_ids` without padding; None if it has none."""
-    if not isinstance(batch, Mapping) or not isinstance(ids := batch.get("input_ids"), Tensor):
-        return None
-    mask = batch.get("attention_mask")
-    is_of_tokens = isinstance(mask, Tensor) and mask.shape == ids.shape
-    return torch.count_nonzero(batch["attention_mask"]) if is_of_tokens else ids.numel()
-
-
 def _batch_size(batch: Any) -> int:
     """Return the length of the first tensor in a batch; 0 if it has none."""
     if isinstance(batch, Tensor):
@@ -469,68 +508,3 @@ def _shuffle_anew(loader: Any, steps_completed: int) -> None:
             f'with `gm.join(..., state={{"data": stream}})`',
             stacklevel=2,
         )
-
-
-def _factor(args: Any, ranks_per_batch: int = 1) -> float:
-    """Return by what to multiply a loss that the Trainer has divided by the items of a step.
-
-    Processes count their items together by default. Several GPUs of one process otherwise get the
-    items of one each, so that their losses would add up to a multiple.
-    """
-    num_batches = args.world_size // ranks_per_batch
-    return float(num_batches if args.average_tokens_across_devices else 1 / max(1, args.n_gpu))
-
-
-class _Losses:
-    """Collects the losses and tokens of the batches of one step, which callbacks are not given."""
-
-    def __init__(self) -> None:
-        self._handle: Any = None
-        self._found: list[Tensor] = []
-        self._tokens: list[Tensor | int] = []
-        self._add_up = False
-        self._factor = 1.0
-
-    def listen(self, model: nn.Module, factor: float) -> None:
-        """Start to collect the losses in the model's outputs.
-
-        Args:
-            factor: for losses that are divided by the items of the whole step.
-        """
-        self._factor = factor
-        # A compiled model would otherwise compile this anew for each batch of a step.
-        hook = torch.compiler.disable(self._on_forward)  # type: ignore[no-untyped-call]
-        self._handle = model.register_forward_hook(hook, with_kwargs=True)
-
-    def end(self) -> None:
-        """Stop collecting."""
-        if self._handle is not None:
-            self._handle.remove()
-
-    def _on_forward(
-        self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any
-    ) -> None:
-        if model.training and (tokens := _tokens(named)) is not None:
-            self._tokens.append(tokens)
-        loss = getattr(output, "loss", None)
-        if not model.training or not isinstance(loss, Tensor):
-            return
-        # Batches whose losses are divided by the items of the whole step add up; others are means.
-        self._add_up = named.get("num_items_in_batch") is not None
-        # With several GPUs this is called in a thread for each.
-        self._found.append(loss.detach() * (self._factor if self._add_up else 1))
-
-    def take_tokens(self) -> int | None:
-        """Return the tokens of the step; None if the model was given no `input_ids`."""
-        tokens = self._tokens
-        self._tokens = []
-        return sum(map(int, tokens)) if tokens else None
-
-    def take(self) -> Tensor | None:
-        """Return the loss of the step; None if the model's outputs had none."""
-        found = self._found
-        self._found = []
-        if not found:
-            return None
-        losses = torch.stack([loss.to(found[0].device) for loss in found])
-        return losses.sum(dim=0) if self._add_up else losses.mean(dim=0)

@@ -31,7 +31,8 @@ PATIENCE_S = 240.0
 @contextmanager
 def coordinator(
     folder: Path, method: Method, *, workers: int, rounds: int, linger_s: float = 2.0,
-    credentials: Credentials | None = None, tokens: int | None = None, **more: Any,
+    credentials: Credentials | None = None, tokens: int | None = None, listener: Any = None,
+    **more: Any,
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
     training = Training(workers=workers, rounds=rounds, tokens=tokens)
@@ -52,7 +53,7 @@ def coordinator(
         ends.set_result(lambda: loop.call_soon_threadsafe(stop.set))
         await serve(
             settings, credentials=credentials, stop=stop, on_start=address.set_result,
-            linger_s=linger_s,
+            linger_s=linger_s, listener=listener,
         )  # fmt: skip
 
     with ThreadPoolExecutor(1) as thread:
@@ -83,6 +84,8 @@ def with_syncers(
     certificates: Path | None = None,
     *,
     tokens: int | None = None,
+    measure_every: int = 10,
+    listener: Any = None,
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
@@ -98,6 +101,8 @@ def with_syncers(
     more: dict[str, Any] = {
         "syncers": count,
         "tokens": tokens,
+        "measure_every": measure_every,
+        "listener": listener,
         "newcomers": method.takes_newcomers,
         "linger_s": 0.5 if count else 0.1,
         "credentials": credentials("coordinator"),

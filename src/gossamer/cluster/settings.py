@@ -11,6 +11,7 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
+from gossamer.measure.settings import Measure
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
@@ -116,6 +117,7 @@ class CoordinatorSettings(FoundingSettings):
         exclude=True,
         description="the run's `Method`, for advice on bottlenecks; left out: none is given",
     )
+    measure_every: int = Field(default=Measure().every, ge=0, description="see `measure.every`")
     begin_again: bool = Field(
         default=False,
         description="begin a new run from round 0, even if the store or the workers have another",

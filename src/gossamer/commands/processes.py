@@ -319,6 +319,7 @@ def worker(
         link,
         folder=out,
         worker=index,
+        evaluates=not tied,
         events=event_sink(tied=tied),
         digests=False,
         journal=not tied,

@@ -17,6 +17,7 @@ SETTINGS = (
     "seed",
     "train.batch_sizes",
     "train.tokens",
+    "measure.every",
     "network.deadline",
     "network.keepalive",
     "cluster.coordinator",

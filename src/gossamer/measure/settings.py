@@ -17,7 +17,8 @@ class Measure(Settings):
         10,
         ge=0,
         description="rounds between evaluations of the averaged model; 0: only at the end, and "
-        "before fine-tuning",
+        "before fine-tuning. Workers that are started one by one, or by `gm.join`, evaluate their "
+        "own models",
     )
     workers: bool = Field(
         False, description="at each evaluation, also evaluate the model of every worker"

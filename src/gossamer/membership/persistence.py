@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import LEAD_ROUNDS, Loss, View
+from gossamer.membership.protocol import LEAD_ROUNDS, EarlyEnd, Loss, View
 from gossamer.membership.records import MemberRecord, Suspicion, new_records
 from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
@@ -41,6 +41,7 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     leases = {"leases": [record.lease() for record in membership.seats]} if with_leases else {}
     return {
         **leases,
+        **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
         "run_id": membership.run_id,
         "history": membership.history,
         "base": membership.base,
@@ -66,6 +67,8 @@ def load(
     membership = Membership(
         plan, saved["run_id"], history=saved["history"], base=saved.get("base", 0), now_s=now_s
     )
+    if "early_end" in saved:
+        membership.set_early_end(EarlyEnd(**saved["early_end"]))
     membership.phase = saved["phase"]
     membership.revision = saved["revision"] + 1
     membership.generation = saved["generation"]
@@ -136,6 +139,7 @@ def rebuild(
         "leaving": view.leaving,
     }
     membership = load(plan, saved, now_s=now_s)
+    membership.set_early_end(view.early_end)
     for newcomer in came:
         membership.log.evict(newcomer.worker)
     return membership

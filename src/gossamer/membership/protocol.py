@@ -165,6 +165,14 @@ class LogState(Message):
         return MemberLog.load(dict(self), lead=LEAD_ROUNDS)
 
 
+class EarlyEnd(Message):
+    """A worker's request to end the run; see `membership.early_end`."""
+
+    worker: Index
+    reason: Text
+    round: Counter | None = None  # the rounds that the run ends with; None: not decided yet
+
+
 class View(Message):
     """The run as its workers see it; a later revision replaces an earlier one."""
 
@@ -179,6 +187,7 @@ class View(Message):
     leaving: tuple[Index, ...] = ()  # being drained: each ends before its first round out
     # Names whose certificates were revoked, each with the edition that is valid.
     editions: tuple[tuple[Short, Counter], ...] = ()
+    early_end: EarlyEnd | None = None
 
     def peer(self, worker: int) -> Peer | None:
         """Return the process with this peer id; None if there has never been one."""
@@ -330,6 +339,8 @@ class Standing(Figures):
     # Peers, each with the time for which repeated averages of this round have waited for nothing.
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
     blame: Blame | None = None  # in this round
+    asks_to_end: Text | None = None  # the reason; see `membership.early_end`
+    holds_at: Counter | None = None  # the boundary that it does not pass until that is decided
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
     effort: Effort | None = None  # None: before its first round
@@ -339,6 +350,14 @@ class Standing(Figures):
 
 class Report(Standing, FromProcess):
     """A worker's or syncer's regular message."""
+
+
+class Sketch(FromProcess):
+    """A small sample of a worker's replica at a boundary; see `measure.sketches`."""
+
+    round: Counter
+    parameters: tuple[float, ...]
+    predictions: tuple[Annotated[tuple[float, ...], Field(min_length=2)], ...] = ()
 
 
 class Accepted(Message):
@@ -441,6 +460,7 @@ class Status(Message):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
+    measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
     former_defaults: dict[str, int] = Field(default_factory=dict)  # see `migrations.defaults`
@@ -470,6 +490,7 @@ KINDS: dict[str, type[Message]] = {
     "restore": RestoreRequest,
     "view": View,
     "report": Report,
+    "sketch": Sketch,
     "accepted": Accepted,
     "reassign": ReassignRequest,
     "leave": LeaveRequest,

@@ -30,6 +30,7 @@ The rules:
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 from gossamer.membership.eviction import (
@@ -45,6 +46,7 @@ from gossamer.membership.goodput import Accounts
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import (
     LEAD_ROUNDS,
+    EarlyEnd,
     Effort,
     Entry,
     Figures,
@@ -91,6 +93,9 @@ class Membership:
         self, plan: RunSpec, run_id: str, *, history: bool = False, base: int = 0, now_s: float
     ) -> None:
         self.plan = plan
+        self._planned_rounds = plan.num_rounds
+        self.early_end: EarlyEnd | None = None
+        self.holds: dict[tuple[int, int], int] = {}  # for that: by worker and incarnation
         self.run_id = run_id
         self.history = history
         self.base = base
@@ -330,6 +335,15 @@ class Membership:
         if peer_id < len(self.seats) and self.seats[peer_id].alive:
             self._lose(self.seats[peer_id], cause, reason, now_s)
             self._advance(now_s)
+
+    def set_early_end(self, end: EarlyEnd | None) -> None:
+        """Publish a request to end the run, or the decision on it; None withdraws both."""
+        if end != self.early_end:
+            self.early_end = end
+            self.holds = {}
+            last = self._planned_rounds if end is None or end.round is None else end.round
+            self.plan = replace(self.plan, num_rounds=last)
+            self.revision += 1
 
     def heard_until(self, time_s: float) -> None:
         """Note a contact with any worker at `time_s`: the coordinator was not cut off then."""

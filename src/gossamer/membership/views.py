@@ -146,6 +146,7 @@ def view_of(membership: Membership) -> View:
         peers=tuple(record.peer() for record in membership.seats if record.incarnation),
         entries=tuple(record.entry for record in membership.seats if record.entry is not None),
         losses=tuple(membership.losses),
+        early_end=membership.early_end,
         leaving=tuple(sorted(membership.leaving)),
     )
 

@@ -95,7 +95,7 @@ def unlaunched(recipe: Recipe) -> str | None:
 
 def of_the_coordinator(changes: Sequence[str]) -> str | None:
     """Return a note if a worker's or syncer's KEY=VALUE set what the coordinator decides."""
-    decided = [f"cluster.{key}" for key in FoundingSettings.model_fields]
+    decided = [f"cluster.{key}" for key in FoundingSettings.model_fields] + ["measure.every"]
     named = [key for change in changes if (key := change.partition("=")[0].strip()) in decided]
     if not named:
         return None

@@ -79,6 +79,19 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{did}: {format_bytes(num_bytes)} sent"
         case "waiting" | "spoilt", {"message": message}:
             return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
+    return _evaluation_sentence(kind, fields, who)
+
+
+def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
+    match kind, fields:
+        case "held_out", {"round": index, "loss_sum": total, "count": count, "replica": is_own}:
+            whose = " (of this site's own replica)" if is_own else ""
+            return f"round {index}: held-out loss {total / count:.4g}{whose}"
+        case "disagreement", {"round": index, "l2": l2, "js": js}:
+            also = "" if js is None else f", JS distance {js:.3g}"
+            return f"round {index}: the replicas differ by squared L2 distance {l2:.3g}{also}"
+        case "ended_early", {"round": index, "reason": reason}:
+            return f"the run ends after round {index}, as {who} has asked: {reason}"
     return None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,41 +13,18 @@ from torch import nn
 from torch._dynamo.testing import CompileCounter
 from torch.utils.data import DataLoader, IterableDataset
 
+from gossamer.cluster.join.trainer_hooks import StepFigures
 from gossamer.errors import RunFailed
-from gossamer.integrations import GossamerCallback, _factor, _Losses, _shuffle_anew
+from gossamer.integrations import GossamerCallback, _shuffle_anew
 
 
-def test_the_losses_of_a_batch_may_be_on_several_devices() -> None:
-    """Without torchrun a Trainer spreads each batch over all GPUs that it sees."""
-    model, losses = nn.Linear(1, 1), _Losses()
-    for device in ("meta", "cpu"):  # the first stands for another GPU
-        losses._on_forward(model, (), {}, SimpleNamespace(loss=torch.ones(1, device=device)))
-    mean = losses.take()
-    assert mean is not None and mean.is_meta
-    for count in (1, 2):
-        losses._on_forward(model, (), {}, SimpleNamespace(loss=torch.tensor(float(count))))
-    assert losses.take() == 1.5 and losses.take() is None
-
-
-def test_losses_of_a_compiled_model_are_heard_without_compiling_for_each_batch() -> None:
-    model, losses, counter = nn.Identity(), _Losses(), CompileCounter()
-    losses.listen(model, 1.0)
+def test_tokens_of_a_compiled_model_are_counted_without_compiling_for_each_batch() -> None:
+    model, figures, counter = TakesAnything(), StepFigures(), CompileCounter()
+    figures.listen(model, None, ExitStack())
     compiled = torch.compile(model, backend=counter)
-    for value in range(3):
-        compiled(SimpleNamespace(loss=torch.tensor(float(value))))
-    assert losses.take() == 1.0 and counter.frame_count == 0
-
-
-@pytest.mark.parametrize("counts_all", [False, True])
-def test_the_losses_of_two_gpus_are_that_of_the_whole_batch(counts_all: bool) -> None:
-    """The Trainer divides each one's sum by its share of the items, or by all of them."""
-    arguments = SimpleNamespace(world_size=1, n_gpu=2, average_tokens_across_devices=counts_all)
-    model, losses = nn.Linear(1, 1), _Losses()
-    losses.listen(model, _factor(arguments))
-    for total in (3.0, 9.0):  # of two items each
-        loss = torch.tensor(total / (4 if counts_all else 2))
-        losses._on_forward(model, (), {"num_items_in_batch": 4}, SimpleNamespace(loss=loss))
-    assert losses.take() == 3.0
+    for _ in range(3):
+        compiled(input_ids=torch.ones(2), attention_mask=torch.ones(2))
+    assert figures.take_tokens() == 6 and counter.frame_count == 0
 
 
 class HalfDone:
@@ -110,7 +87,7 @@ def test_a_step_counts_its_tokens_without_padding_or_else_its_examples() -> None
     run: Any = HalfDone()
     callback, model = GossamerCallback(run), TakesAnything()
     arguments = SimpleNamespace(train_batch_size=2, gradient_accumulation_steps=2)
-    callback._losses.listen(model, 1.0)
+    callback._figures.listen(model, None, ExitStack())
     ids = torch.ones(2, 3)
     model.eval()(input_ids=ids)
     model.train()(input_ids=ids, attention_mask=torch.tensor([[1, 1, 0], [1, 0, 0]]))

@@ -51,6 +51,7 @@ from gossamer.membership.protocol import (
     RestoreRequest,
     Role,
     Roster,
+    Sketch,
     Standing,
     Status,
     StatusRequest,
@@ -313,6 +314,21 @@ class Client:
             self._tolerate(error)
             return False
         return True
+
+    async def sketch(
+        self, round_index: int, parameters: list[float], predictions: list[list[float]]
+    ) -> None:
+        """Send a `Sketch`, without retries: reports deal with whatever makes it fail."""
+        request = Sketch(
+            **self._identity(),
+            round=round_index,
+            parameters=tuple(parameters),
+            predictions=tuple(map(tuple, predictions)),
+        )
+        try:
+            await self._call("Sketch", request, Accepted)
+        except (_Away, ConfigError, OutOfSync, RunFailed) as error:
+            _log.debug("the sketch of round %d is not delivered: %s", round_index, error)
 
     async def reassign(self, joiner: int, attempt: int, reason: str) -> View:
         """Ask for another donor, as either the joiner or its donor; return the newest view.

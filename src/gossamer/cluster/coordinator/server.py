@@ -33,6 +33,7 @@ from gossamer.cluster.coordinator.admission import (
 from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
+from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
@@ -52,6 +53,7 @@ from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
 from gossamer.membership.drain import drain
 from gossamer.membership.protocol import (
@@ -71,6 +73,7 @@ from gossamer.membership.protocol import (
     ReserveRequest,
     RestoreRequest,
     Roster,
+    Sketch,
     Status,
     StatusRequest,
     View,
@@ -141,6 +144,7 @@ class Coordinator:
                 self._plan, lambda: self.membership.seats, self._gate, self._warn
             )
         self._adviser = Adviser(settings.method, settings.workers, self._warn)
+        self._disagreement = Disagreement()
         self._notes = Notes(self._plan.deadline_s)
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
@@ -269,6 +273,7 @@ class Coordinator:
         now = self._clock.now()
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
         status = status_of(self.membership, now, events)
+        status = status.model_copy(update={"measure_every": self.settings.measure_every})
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         return status.model_copy(update={**kept, "advice": self.advice})
 
@@ -422,6 +427,7 @@ class Coordinator:
             "Join": (JoinRequest, self._join),
             "Restore": (RestoreRequest, self._restore),
             "Report": (Report, self._report),
+            "Sketch": (Sketch, self._sketch),
             "Reassign": (ReassignRequest, self._reassign),
             "Leave": (LeaveRequest, self._leave),
             "Dismiss": (DismissRequest, self._drain),
@@ -540,8 +546,18 @@ class Coordinator:
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
         self._adviser.note(request)
+        if decided := early_end.note_report(self.membership, request):
+            self._commit()
+            self._emit("ended_early", decided)
         earlier = self.membership.accounts.before(request.worker)
         return Accepted(revision=self.membership.revision, earlier=earlier, advice=self.advice)
+
+    async def _sketch(self, request: Sketch, context: Any) -> Accepted:
+        self._certified(context, request.worker)
+        self.membership.living(request)
+        for fields in self._disagreement.add(request, self.membership):
+            self._emit("disagreement", fields)
+        return Accepted(revision=self.membership.revision)
 
     async def _reassign(self, request: ReassignRequest, context: Any) -> View:
         self._certified(context, request.worker)

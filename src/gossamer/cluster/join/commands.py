@@ -22,7 +22,19 @@ class SiteCommand:
         summary, error: see `EndOfPart`.
     """
 
-    what: Literal["wait", "train", "refresh", "moments", "predict", "state", "save", "load", "over"]
+    what: Literal[
+        "wait",
+        "train",
+        "refresh",
+        "moments",
+        "predict",
+        "probe",
+        "evaluate",
+        "state",
+        "save",
+        "load",
+        "over",
+    ]
     method_is_new: bool = False
     kept: dict[str, list[int]] | None = None
     # "refresh"

@@ -15,6 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.join.commands import SiteCommand
+from gossamer.cluster.join.evaluation import (
+    Evaluate,
+    evaluation_mode,
+    leaving_no_trace,
+    sum_and_count,
+)
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.master_weights import OverwriteCheck
@@ -74,6 +80,7 @@ class UserEngine:
     """
 
     _values_type = UserParameters
+    evaluate: Evaluate | None = None
     length: RunLength | None = None
     """Set before the first step, on all processes of a site."""
     share_of_run: float | None = None
@@ -280,6 +287,18 @@ class UserEngine:
         log_probs = log_probabilities(self._ask(Asked("predict")), positions_max)
         return to_device(log_probs.cpu(), self.replica.parameters.device)
 
+    def held_out(self) -> tuple[float, float] | None:
+        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        return None if self.evaluate is None else self._ask(Asked("evaluate"))
+
+    def probe(self, positions_max: int) -> Tensor | None:
+        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        if self._predict is None:
+            return None
+        logits = self._ask(Asked("probe"))
+        has_classes = logits.ndim > 0 and logits.shape[-1] > 1
+        return log_probabilities(logits, positions_max) if has_classes else None
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the model's state by name, with the parameters that the workers have agreed on."""
         named: dict[str, Tensor] = self._ask(Asked("state"))
@@ -458,7 +477,11 @@ class UserEngine:
                 moments = self.optimizer.state_tensors()
             self._answer(moments)
         if command.what == "predict":
-            self._answer(self._predictions())
+            self._answer(self._call_on_model(self._predict))
+        if command.what == "probe":
+            self._answer(self._measure(self._predict))
+        if command.what == "evaluate":
+            self._answer(self.over_site(*sum_and_count(self._measure(self.evaluate))))
         if command.what == "state":
             with self.copying():
                 self.values.give(self._all_slots - self._behind)
@@ -644,18 +667,24 @@ class UserEngine:
                 "DistributedDataParallel, or average the gradients before the optimizer's step"
             )
 
-    def _predictions(self) -> Tensor:
-        assert self._predict is not None
+    def _call_on_model(self, function: Callable[[nn.Module], T] | None) -> T:
+        """Return a user's function of the model, which has the method's present values."""
+        assert function is not None
         with self.copying():
             self.values.give(self._all_slots - self._behind)
-        model = self.values.model
-        modes = [(module, module.training) for module in model.modules()]
-        model.eval()
-        with torch.no_grad():
-            logits = self._predict(model)
-        for module, is_training in modes:  # frozen normalisation layers may stay in `eval`
-            module.training = is_training
-        return logits
+        with evaluation_mode(self.values.model):
+            return function(self.values.model)
+
+    def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
+        if function is None:
+            raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
+        with leaving_no_trace(self.values.model):
+            return self._call_on_model(function)
+
+    def over_site(self, loss_sum: float, count: float) -> tuple[float, float]:
+        """Return the ranks' held-out losses added up; a batch that they share counts once."""
+        loss_sum, count = self.site.sum([loss_sum, count])
+        return loss_sum / self.ranks_per_batch, count / self.ranks_per_batch
 
 
 def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:

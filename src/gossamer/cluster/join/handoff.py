@@ -62,7 +62,9 @@ class Asked:
         slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
     """
 
-    what: Literal["train", "refresh", "moments", "predict", "state", "save", "load"]
+    what: Literal[
+        "train", "refresh", "moments", "predict", "probe", "evaluate", "state", "save", "load"
+    ]
     num_steps: int = 0
     on_step: Callable[[], None] = lambda: None
     in_parts: bool = False

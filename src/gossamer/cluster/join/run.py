@@ -39,13 +39,19 @@ from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.join.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
 from gossamer.cluster.join.run_length import RunLength
-from gossamer.cluster.join.schedules import check_pace, length_warning, steps_left_in
+from gossamer.cluster.join.schedules import (
+    check_pace,
+    length_warning,
+    metric_warning,
+    steps_left_in,
+)
 from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
@@ -55,6 +61,7 @@ from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.process.base import LONG_VECTOR, Events, silent
+from gossamer.cluster.process.evaluation import held_out_event
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
@@ -92,6 +99,7 @@ class _Options:
     rejoin_moments: Moments
     batch_sizes: tuple[int, ...] | None
     events: ListenerThread
+    evaluate: Evaluate | None
 
 
 def join(
@@ -104,6 +112,7 @@ def join(
     state: Mapping[str, Stateful] | None = None,
     master_weights: MasterWeights | None = None,
     predict: Predict | None = None,
+    evaluate: Evaluate | None = None,
     site: ProcessGroup | None = None,
     seed: int = 0,
     worker: int | None = None,
@@ -160,7 +169,10 @@ def join(
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
         predict: function that returns the model's logits on a fixed batch, for methods that compare
-            predictions.
+            predictions, and for the JS distance between replicas.
+        evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, or
+            the mean. `Run.step` calls it every `measure.every` rounds and at the end, on each rank,
+            in `eval` mode and without gradients. The others wait for up to an hour.
         site: process group that trains the model. Each of its processes keeps and exchanges a part
             of the model. Rank 0 communicates with the coordinator, and calls `events`.
         seed: the run's seed, the same as the coordinator's.
@@ -190,6 +202,7 @@ def join(
     and for a scheduler without its optimizer.
     """
     _check_method(method)
+    check_evaluate(evaluate)
     if method.makes_own_steps:
         _check_own_steps(method, master_weights, rejoin_moments)
     _warn_of_crashing_forks()
@@ -219,6 +232,7 @@ def join(
         rejoin_moments=rejoin_moments,
         batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
         events=ListenerThread(events),
+        evaluate=evaluate,
     )
     state_on = checked_state_on(state_on, method)
     _leave_abandoned(options.address)
@@ -339,6 +353,9 @@ class Run:
     _own: UserEngine
     _credentials: Credentials | None  # set when the worker index is reserved
     _status: Status  # of the run at that time
+    _has_asked_to_end = False
+    _is_at_boundary = True  # no step has been done in this round
+    _noted_round: int | None = None  # of a Trainer's newest evaluation
 
     def __init__(self, see: Callable[..., UserEngine], options: _Options, site: Site) -> None:
         self._make_engine = see
@@ -375,8 +392,10 @@ class Run:
         self._check_new()
         check_pace(scheduler, self._site.size, lambda: self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
+        self._metric_warning = metric_warning(scheduler)
         self._state.add({} if state is None else state)
         self._own = self._make_engine(model, optimizer, scheduler)
+        self._own.evaluate = self._options.evaluate
         self._own.user_state = self._state
 
     def _check_new(self) -> None:
@@ -482,6 +501,11 @@ class Run:
         if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
             error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
         self._leave(error)
+        if is_early and self._has_asked_to_end:
+            raise ConfigError(
+                "run.end_early: this loop has ended before the run, so it lacks the run's model; "
+                "after that call, train on until `run.step` returns False"
+            )
         if has_counted_steps:  # all workers would leave so, and none would have the run's model
             raise ConfigError(
                 f"this loop has ended after `run.num_steps` = {self.num_steps} steps, at "
@@ -534,17 +558,50 @@ class Run:
         for warning in () if self.over else self._own.new_warnings():  # on all of a site
             if self._site.is_leader:
                 self._options.events("warning", {"message": warning})
+        rounds_before = self.rounds_completed
         if callable(loss):
             assert isinstance(self._own, ClosureEngine)
             continues = self._own.step_with(loss, num_samples)
         else:
             continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._options.events.pass_warnings_on()
+        self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
             return True
         self._raise_failure()
         self._has_reported_end = True
         return False
+
+    def end_early(self, reason: str = "early stopping") -> None:
+        """End the run for all workers, successfully, after the round that is under way.
+
+        Train on until `step` returns False: the model is then the run's result. One site's call is
+        enough, on all of its ranks; `evaluate=` may make it. Raises `ConfigError` before `with`.
+        """
+        if self.over:
+            return
+        if not self._is_inside:
+            raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
+        self._has_asked_to_end = True
+        if self._process is not None:
+            self._in_network_thread(self._process.end_early, str(reason))
+
+    def _note_held_out(self, loss_sum: float, count: float) -> None:
+        """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
+        if not self._is_inside or self.over or self._options.evaluate is not None:
+            return
+        loss_sum, count = self._own.over_site(loss_sum, count)
+        if self._process is not None and count and self._noted_round != self.rounds_completed:
+            self._noted_round = self.rounds_completed
+            is_apart = self.num_workers > 1 and not self._is_at_boundary
+            is_own = is_apart or self._process.has_own_replica
+            event = held_out_event(self.rounds_completed, loss_sum, count, is_own=is_own)
+            self._in_network_thread(self._process._emit, *event)
+
+    def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
+        assert self._loop is not None
+        with contextlib.suppress(RuntimeError):  # it has ended, which the next step reports
+            self._loop.call_soon_threadsafe(call, *args)
 
     @contextlib.contextmanager
     def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
@@ -705,6 +762,8 @@ class Run:
         self._own.length = self._length()
         if warning := length_warning(self._schedule_steps, self._own.length):
             options.events("warning", {"message": warning})
+        if self._metric_warning and reserved.num_workers > 1:
+            options.events("warning", {"message": self._metric_warning})
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
@@ -739,6 +798,7 @@ class Run:
                 worker=reserved.worker,
                 events=options.events,
                 digests=False,
+                evaluates=True,
                 journal=True,
             )
             self._signals.forward_to(self._process)

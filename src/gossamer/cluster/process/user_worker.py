@@ -19,12 +19,13 @@ from torch import Tensor
 from gossamer.cluster.job import spec_of
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners, answer_syncers
-from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.process.worker import REPORT_PAUSE_S, WorkerProcess
 from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.state import state_tensors
 from gossamer.errors import Interrupted, OutOfSync
+from gossamer.membership.protocol import View
 from gossamer.runtime.context import WorkerContext
 from gossamer.training.layout import gather
 from gossamer.utils.run_files import FINAL
@@ -66,9 +67,50 @@ class UserWorkerProcess(WorkerProcess):
         await super()._run_method(state)
         if average is not None:
             await self._in_thread("loading the final average", read_final, average, self._replica)
-        elif not self._method.workers_agree:
+        elif self._ends_with_average:
             await self._run_as_member(self._average_models())
             await self._settle()
+            await self._run_as_member(self._evaluator.evaluate(self._last_round, is_own=False))
+
+    @property
+    def _ends_with_average(self) -> bool:
+        return not self._method.workers_agree
+
+    async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        await super()._boundary(ctx, state)
+        if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
+            await self._measure(state.rounds_completed, is_end=True)
+
+    def end_early(self, reason: str) -> None:
+        """Ask the coordinator to end the run for all; see `gossamer.membership.early_end`."""
+        if self._newest_view().early_end is None:
+            self._asks_to_end = reason
+            self.progress.report_now.set()
+
+    def _on_view(self, view: View) -> None:
+        super()._on_view(view)
+        if view.early_end is not None:
+            self._asks_to_end = None
+            self.progress.report_now.set()
+
+    async def _ends_early(self, state: MethodState) -> bool:
+        """Hold while an early end is being decided; if it is at this boundary, end the method."""
+        index = self._next_boundary = state.rounds_completed
+        while (end := self._newest_view().early_end) is None or end.round is None:
+            if end is None and (self._asks_to_end is None or not self._client.connected):
+                break
+            self._client.check_reach()
+            self.progress.count()  # it is not this worker that holds the run up
+            await asyncio.sleep(REPORT_PAUSE_S)
+        if end is None or index < (1 if self._method.num_syncers else self._last_round):
+            self._next_boundary += 1
+            return False
+        assert self._ctx is not None
+        self._ctx.num_rounds = index
+        self._emit("ended_early", end.model_dump())
+        if self.job.checkpoint_every and index % self.job.checkpoint_every:
+            await self._save(state, may_overlap=False)
+        return True
 
     def _remove_stale_result(self, state: MethodState) -> None:
         if self._saved_average(state) is None:
@@ -86,6 +128,9 @@ class UserWorkerProcess(WorkerProcess):
             raise self._out_of_sync
         self._check_none_finished()
         ctx.end_method()
+        if ctx.num_rounds != self._last_round:  # a slower learner of a run that has ended early
+            ctx.num_rounds = self._last_round
+            self._transport.begin_round(ctx.num_rounds)
         if ctx.syncers:
             await self._wait_for_learners(ctx)
         last = ctx.planned_round(ctx.num_rounds)
@@ -145,7 +190,7 @@ class UserWorkerProcess(WorkerProcess):
         """Return the file with the final average, if this worker has finished this run before."""
         if self._method.workers_agree:
             return None
-        if self.root is None or state.rounds_completed < self.job.training.rounds:
+        if self.root is None or state.rounds_completed < self._last_round:
             return None
         summary, path = read_summary(self.root), self.root / FINAL
         if "generation" not in summary:  # the first release saved the worker's own weights there

@@ -20,6 +20,7 @@ from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
@@ -64,6 +65,7 @@ class WorkerProcess(Process, Worker):
         worker: the index wanted; None: a free one.
         events: called with each event, such as rounds, joins and losses.
         digests: add a digest of the state to these events.
+        evaluates: measure as often as the coordinator says, as there is no launcher that does.
         journal: write the rounds to `folder`, as there is no launcher that does.
     """
 
@@ -73,6 +75,9 @@ class WorkerProcess(Process, Worker):
 
     _checkpoints: WorkerCheckpoints | None = None
     _saver: Saver | None = None  # of those checkpoints
+    _evaluator: Evaluator  # of the method's present run
+    _asks_to_end: str | None = None  # the reason, until the coordinator has it
+    _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
         self,
@@ -83,6 +88,7 @@ class WorkerProcess(Process, Worker):
         worker: int | None = None,
         events: Events = silent,
         digests: bool = True,
+        evaluates: bool = False,
         journal: bool = False,
     ) -> None:
         Process.__init__(self, job, link, self._on_event)
@@ -92,6 +98,7 @@ class WorkerProcess(Process, Worker):
         self._requested_index = worker
         self._reserved_index = 0
         self._digests = digests
+        self._evaluates = evaluates
         self._listener = events
         self._keeps_journal = journal
         self._journal: Journal | None = None
@@ -167,6 +174,7 @@ class WorkerProcess(Process, Worker):
         )
         self.index = self._replica.worker = self.peer_id
         self._method = self.job.method  # now with the run's outer values
+        self._measure_every = status.measure_every
         self._others_train = status.phase == "running"
         if self._home is not None:
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
@@ -253,6 +261,8 @@ class WorkerProcess(Process, Worker):
                 progress=progress.counter,
                 busy=busy,
                 starting=progress.starting,
+                asks_to_end=self._asks_to_end,
+                holds_at=self._next_boundary if self._newest_view().early_end else None,
                 **progress.of_waiting(),
                 **progress.of_failures(),
                 unreached=self._transport.unreached,
@@ -303,6 +313,7 @@ class WorkerProcess(Process, Worker):
             finally:
                 if self._saver is not None:
                     await self._saver.close()
+        await self._evaluator.finish()
 
     def _remove_stale_result(self, state: MethodState) -> None:
         """Remove the final weights of a run that had ended, and is extended."""
@@ -311,6 +322,15 @@ class WorkerProcess(Process, Worker):
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
+        self._next_boundary = 0
+        self._evaluator = Evaluator(
+            self._engine,
+            self._replica,
+            thread=self._thread,
+            progress=self.progress,
+            client=self._client,
+            emit=self._emit,
+        )
         self._transport.inbox.extender = ctx.patience = Patience(
             self.peer_id,
             ctx.deadline,
@@ -453,6 +473,34 @@ class WorkerProcess(Process, Worker):
             if self._checkpoints is not None:
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done
+        if index < ctx.num_rounds and self._measure_every and index % self._measure_every == 0:
+            await self._measure(index)
+        elif index >= ctx.num_rounds:
+            await self._measure(index, is_end=True)
+
+    @property
+    def has_own_replica(self) -> bool:
+        """Return whether other workers have other weights at a boundary."""
+        return not self._method.workers_agree and self.job.training.workers > 1
+
+    async def _measure(self, index: int, *, is_end: bool = False) -> None:
+        """Measure the replica, if this process has trained it."""
+        if not self._evaluates or index == self._entered.round:
+            return
+        if self.has_own_replica:
+            await self._evaluator.sketch(index)
+        if not (is_end and self._ends_with_average):  # which is evaluated in its place
+            await self._evaluator.evaluate(index, is_own=self.has_own_replica)
+
+    @property
+    def _ends_with_average(self) -> bool:
+        return False
+
+    @property
+    def _last_round(self) -> int:
+        """Return the rounds that the run ends with."""
+        end = self._newest_view().early_end
+        return self.job.training.rounds if end is None or end.round is None else end.round
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""
@@ -512,7 +560,7 @@ class WorkerProcess(Process, Worker):
 
     def _earlier_failure(self) -> str | None:
         """Return what spoilt its result, if it had finished before and did no round since."""
-        if self.root is None or self._entered.round < self.job.training.rounds:
+        if self.root is None or self._entered.round < self._last_round:
             return None
         summary = read_summary(self.root)
         return summary.get("failure") if summary.get("run_id") == self.run_id else None

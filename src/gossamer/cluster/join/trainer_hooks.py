@@ -1,0 +1,134 @@
+"""Hooks for what Trainers do not tell their callbacks: a step's loss, tokens, early stopping."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.run import Run
+
+
+@contextmanager
+def _wrapped(owner: object, name: str, around: Callable[..., Any]) -> Iterator[None]:
+    """Let `around` stand for an object's method, which it gets as its first argument."""
+    method, is_own = getattr(owner, name), name in vars(owner)
+    setattr(owner, name, wraps(method)(partial(around, method)))
+    try:
+        yield
+    finally:
+        if is_own:
+            setattr(owner, name, method)
+        else:
+            delattr(owner, name)
+
+
+def tokens_of(batch: object) -> Tensor | int | None:
+    """Return the number of a batch's `input_ids` without padding; None if it has none."""
+    if not isinstance(batch, Mapping) or not isinstance(ids := batch.get("input_ids"), Tensor):
+        return None
+    mask = batch.get("attention_mask")
+    is_of_tokens = isinstance(mask, Tensor) and mask.shape == ids.shape
+    return torch.count_nonzero(batch["attention_mask"]) if is_of_tokens else ids.numel()
+
+
+class StepFigures:
+    """Collects the losses and tokens of the batches of one step of a Hugging Face Trainer."""
+
+    def __init__(self) -> None:
+        self._losses: list[Tensor] = []
+        self._tokens: list[Tensor | int] = []
+
+    def listen(self, model: nn.Module, trainer: Any, hooks: ExitStack) -> None:
+        """Collect until `hooks` is closed; without a Trainer, tokens only."""
+        # A compiled model would otherwise compile this anew for each batch of a step.
+        hook = torch.compiler.disable(self._on_forward)  # type: ignore[no-untyped-call]
+        hooks.enter_context(model.register_forward_hook(hook, with_kwargs=True))
+        if trainer is not None:  # not the model's own loss: `compute_loss` may train another
+            hooks.enter_context(_wrapped(trainer, "training_step", self._training_step))
+
+    def _on_forward(
+        self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any
+    ) -> None:
+        if model.training and (tokens := tokens_of(named)) is not None:
+            self._tokens.append(tokens)
+
+    def _training_step(self, step: Callable[..., Tensor], *given: Any, **named: Any) -> Tensor:
+        loss = step(*given, **named)
+        self._losses.append(loss.detach())
+        return loss
+
+    def take_tokens(self) -> int | None:
+        """Return the tokens of the step; None if the model was given no `input_ids`."""
+        tokens, self._tokens = self._tokens, []
+        return sum(map(int, tokens)) if tokens else None
+
+    def take_loss(self) -> Tensor | None:
+        """Return the loss of the step: the Trainer has scaled its batches' so that they add up."""
+        losses, self._losses = self._losses, []
+        return torch.stack(losses).float().sum() if losses else None
+
+
+def share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+    """Let early stopping of a Hugging Face Trainer end the run, and warn of its other choices.
+
+    A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
+    """
+
+    def on_evaluate(
+        call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
+    ) -> Any:
+        was_stopping = control.should_training_stop
+        control = call(args, state, control, *given, **named)
+        if control.should_training_stop and not was_stopping and not run.over:
+            run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")
+            control.should_training_stop = False
+        return control
+
+    hooks.enter_context(_wrapped(trainer.callback_handler, "on_evaluate", on_evaluate))
+    if trainer.args.load_best_model_at_end:
+        _warn_of_own_best(run, "load_best_model_at_end")
+    elif trainer.args.save_strategy == "best":
+        _warn_of_own_best(run, 'save_strategy="best"')
+
+
+def share_lightning_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+    """Let Lightning's `EarlyStopping` end the run, and warn of monitored checkpoints."""
+
+    def check(monitor: str, hook: Callable[..., None], *given: Any) -> None:
+        was_stopping = trainer.should_stop
+        hook(*given)
+        is_new = trainer.should_stop and not was_stopping and not run.over
+        # A stop for NaN is no success: that worker leaves.
+        if is_new and torch.as_tensor(trainer.callback_metrics.get(monitor, 0)).isfinite().all():
+            trainer.should_stop = False
+            if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
+                run.end_early(f"early stopping by {monitor}")
+
+    for stopping in trainer.early_stopping_callbacks:
+        for name in ("on_validation_end", "on_train_epoch_end"):
+            hooks.enter_context(_wrapped(stopping, name, partial(check, stopping.monitor)))
+    for saving in trainer.checkpoint_callbacks:
+        if (monitor := getattr(saving, "monitor", None)) not in (None, "step", "epoch"):
+            _warn_of_own_best(run, f"{type(saving).__name__}(monitor={monitor!r})")
+
+
+def _warn_of_own_best(run: Run, option: str) -> None:
+    if run.num_workers > 1 and run._site.is_leader:
+        warnings.warn(
+            f"{option}: each site chooses among its own checkpoints, by its own evaluations, so "
+            f"the sites' best models may differ. The run's model is that of its last round "
+            f"(`gossamer export`); early stopping ends the run for all",
+            stacklevel=3,
+        )
+
+
+def validation_loss(metrics: Mapping[str, Any], prefixes: tuple[str, ...]) -> float | None:
+    """Return the loss with the shortest name that begins so, such as "val_loss"; None for none."""
+    names = [name for name in metrics if name.startswith(prefixes) and "loss" in name]
+    return float(metrics[min(names, key=len)]) if names else None

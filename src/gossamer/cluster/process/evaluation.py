@@ -1,0 +1,113 @@
+"""A worker's measurements at a boundary: its held-out loss, and a sketch of its replica."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import Any, Protocol, TypeVar, runtime_checkable
+
+from torch import Tensor
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.job import StepEngine
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
+from gossamer.training.engine import Engine
+from gossamer.training.replica import Replica
+from gossamer.utils.tensors import is_finite
+
+R = TypeVar("R")
+
+EVALUATION_S = 3600.0  # for which the others wait; a user's function extends it by `Run.busy`
+
+
+@runtime_checkable
+class EvaluatingEngine(Protocol):
+    """A training whose model is evaluated by the user's own functions."""
+
+    def held_out(self) -> tuple[float, float] | None:
+        """Return the sum of the held-out losses and their count; None without a function."""
+
+    def probe(self, positions_max: int) -> Tensor | None:
+        """Return log-probabilities on the probe batch; None without a function."""
+
+
+def held_out_event(
+    round_index: int, loss_sum: float, count: float, *, is_own: bool
+) -> tuple[str, dict[str, Any]]:
+    """Return the event of an evaluation; `is_own`: other sites have other weights."""
+    if not math.isfinite(loss_sum):
+        return "warning", {"message": f"the held-out loss of round {round_index} is {loss_sum}"}
+    fields = {"round": round_index, "loss_sum": loss_sum, "count": count, "replica": is_own}
+    return "held_out", fields
+
+
+class Evaluator:
+    """Measures one replica in the training thread, while the other workers wait."""
+
+    def __init__(
+        self,
+        engine: StepEngine,
+        replica: Replica,
+        *,
+        thread: Executor,
+        progress: ProcessProgress,
+        client: Client,
+        emit: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._engine = engine
+        self._replica = replica
+        self._thread = thread
+        self._progress = progress
+        self._client = client
+        self._emit = emit
+        self._sending: set[asyncio.Task[None]] = set()
+        self._evaluated: tuple[int, bool] | None = None
+        self._sketched: int | None = None
+
+    async def evaluate(self, round_index: int, *, is_own: bool) -> None:
+        """Emit the held-out loss, once for each round and model."""
+        if self._evaluated == (round_index, is_own):
+            return
+        self._evaluated = round_index, is_own
+        found = await self._announced(self._held_out)
+        if found is not None and found[1]:
+            self._emit(*held_out_event(round_index, *found, is_own=is_own))
+
+    async def sketch(self, round_index: int) -> None:
+        """Send a sketch once for each round, in the background, as the coordinator may be away."""
+        if self._sketched == round_index:
+            return
+        self._sketched = round_index
+        parameters, probs = await self._announced(self._sketches)
+        if is_finite(parameters) and self._client.connected:
+            rows = probs.tolist() if probs is not None and is_finite(probs) else []
+            task = asyncio.create_task(self._client.sketch(round_index, parameters.tolist(), rows))
+            self._sending.add(task)
+            task.add_done_callback(self._sending.discard)
+
+    async def finish(self) -> None:
+        """Wait for the sketches that are under way."""
+        await asyncio.gather(*self._sending)
+
+    async def _announced(self, work: Callable[[], R]) -> R:
+        with self._progress.busy("evaluation", EVALUATION_S):
+            result = await asyncio.get_running_loop().run_in_executor(self._thread, work)
+            self._progress.count()
+        return result
+
+    def _held_out(self) -> tuple[float, float] | None:
+        engine, own = self._engine, self._replica
+        if isinstance(engine, Engine):  # all sites have the same batches, and so equal weight
+            return engine.evaluate(own.parameters, own.buffers, own.counters).loss, 1
+        return engine.held_out() if isinstance(engine, EvaluatingEngine) else None
+
+    def _sketches(self) -> tuple[Tensor, Tensor | None]:
+        engine, own = self._engine, self._replica
+        log_probs = engine.probe(POSITIONS) if isinstance(engine, EvaluatingEngine) else None
+        if isinstance(engine, Engine) and engine.predicts:
+            log_probs = engine.predict(own.parameters, own.buffers, own.counters, POSITIONS)
+        probs = None if log_probs is None else sketch_predictions(log_probs)
+        return sketch_parameters(own.parameters), probs

@@ -1,0 +1,140 @@
+"""Held-out loss, disagreement and early stopping in users' loops."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+import gossamer as gm
+from gossamer.cluster.join.evaluation import sum_and_count
+from gossamer.cluster.storage.selection import select_models
+from gossamer.measure.sketches import sketch_parameters
+from gossamer.methods import Method
+from harnesses.joining import PATIENCE_S, with_syncers
+
+HELD_OUT = torch.linspace(-1, 2, 20).view(5, 4)
+METHODS = [
+    gm.DiLoCo(inner_steps=4),
+    gm.FactoredGossip(inner_steps=4),
+    gm.GASLoC(inner_steps=4),
+    gm.DecoupledDiLoCo(inner_steps=4),
+    gm.LocalMixVR(inner_steps=4),
+]
+
+
+class Events(defaultdict[str, list[dict[str, Any]]]):
+    """A listener that keeps events by kind."""
+
+    def __call__(self, kind: str, fields: dict[str, Any]) -> None:
+        self[kind].append(fields)
+
+
+class Loop:
+    """A site that notes what it evaluates, and may ask for the run's end."""
+
+    def __init__(self, method: Method, worker: int, ends_at: int | None = None) -> None:
+        self.method, self.worker, self.ends_at = method, worker, ends_at
+        self.model = nn.Sequential(nn.Dropout(0.2), nn.Linear(4, 3))
+        self.events = Events(list)
+        self.evaluated: list[tuple[Tensor, Tensor]] = []  # weights and logits
+
+    def weights(self) -> Tensor:
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach()
+
+    def evaluate(self, model: nn.Module) -> tuple[Tensor, int]:
+        torch.rand(1), random.random(), np.random.rand()  # as a shuffling loader does
+        self.evaluated.append((self.weights(), model(HELD_OUT)))
+        if len(self.evaluated) == self.ends_at:
+            self.run.end_early("good enough")
+        return model(HELD_OUT).square().sum(), len(HELD_OUT)
+
+    def closure(self) -> Any:
+        self.model.zero_grad()
+        loss = self.model(torch.randn(8, 4) + random.random() - np.random.rand()).square().mean()
+        loss.backward()
+        return loss
+
+    def train(self, address: str, folder: Path) -> None:
+        optimizer = torch.optim.SGD(self.model.parameters(), 0.01)
+        self.run = gm.join(
+            address, method=self.method, model=self.model, optimizer=optimizer, folder=folder,
+            worker=self.worker, evaluate=self.evaluate, predict=lambda model: model(HELD_OUT),
+            events=self.events,
+        )  # fmt: skip
+        with self.run as run:
+            while not run.over:
+                is_own = self.method.makes_own_steps
+                run.step(self.closure if is_own else optimizer.step(self.closure), num_samples=8)
+
+
+def together(folder: Path, loops: list[Loop], rounds: int, every: int) -> Events:
+    """Train, and return the coordinator's events."""
+    events = Events(list)
+    folder.mkdir(exist_ok=True)
+    size = loops[0].method, len(loops), rounds
+    with (
+        ThreadPoolExecutor() as threads,
+        with_syncers(folder, *size, measure_every=every, listener=events) as (address, _),
+    ):
+        for done in [threads.submit(loop.train, address, folder) for loop in loops]:
+            done.result(PATIENCE_S)
+    return events
+
+
+def test_evaluation_changes_no_bit_of_the_training(tmp_path: Path) -> None:
+    results = []
+    for every, due in ((0, [5]), (2, [2, 4, 5])):
+        for seed in (torch.manual_seed, random.seed, np.random.seed):
+            seed(0)
+        loop = Loop(METHODS[0], 0)
+        together(tmp_path / str(every), [loop], 5, every)
+        assert [event["round"] for event in loop.events["held_out"]] == due
+        results.append(loop.weights())
+    assert torch.equal(*results)
+
+
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_one_site_ends_the_run_for_all(tmp_path: Path, method: Method) -> None:
+    loops = [Loop(method, 0), Loop(method, 1, ends_at=4)]
+    (end,) = together(tmp_path, loops, 10_000, 2)["ended_early"]
+    assert (end["worker"], end["reason"]) == (1, "good enough") and 8 <= end["round"] < 10_000
+    assert torch.equal(loops[0].weights(), loops[1].weights())
+    selection = select_models(tmp_path, result="model")
+    assert selection.is_final and selection.rounds == end["round"]
+    assert loops[1].events["held_out"][0]["replica"] != method.workers_agree
+    for loop in loops:
+        last = loop.events["held_out"][-1]
+        assert (last["round"], last["count"], last["replica"]) == (end["round"], 5, False)
+        assert last["loss_sum"] == loop.model.eval()(HELD_OUT).square().sum().item()
+
+
+def test_disagreement_is_that_of_the_evaluated_replicas(tmp_path: Path) -> None:
+    loops = [Loop(gm.FactoredGossip(inner_steps=4), worker) for worker in range(3)]
+    first, last = together(tmp_path, loops, 3, 2)["disagreement"]
+    assert (first["round"], last["round"]) == (2, 3) and first["l2"] > 0
+    weights, logits = zip(*(loop.evaluated[0] for loop in loops), strict=True)
+    assert first["l2"] == pytest.approx(torch.pdist(torch.stack(weights)).square().mean(), 1e-4)
+    p = torch.stack(logits).double().softmax(-1)
+    q = p.roll(1, 0)
+    bits = (p * (2 * p / (p + q)).log2() + q * (2 * q / (p + q)).log2()).sum(-1) / 2
+    assert first["js"] == pytest.approx(bits.sqrt().mean().item(), 1e-2)
+
+
+def test_a_sketch_keeps_the_norm_of_a_vector_with_unequal_layers() -> None:
+    vector = torch.randn(100_003, generator=torch.Generator().manual_seed(0))
+    vector[70_000:] *= 10
+    assert sketch_parameters(vector).norm() == pytest.approx(vector.norm(), 0.1)
+
+
+@pytest.mark.parametrize("returned", [None, {"loss": 1.0}, torch.ones(3), (1, -1), (1, 2, 3)])
+def test_another_result_of_evaluate_is_refused(returned: object) -> None:
+    with pytest.raises(gm.ConfigError, match="loss_sum, count"):
+        sum_and_count(returned)
