@@ -121,7 +121,9 @@ def test_disagreement_is_that_of_the_evaluated_replicas(tmp_path: Path) -> None:
     first, last = together(tmp_path, loops, 3, 2)["disagreement"]
     assert (first["round"], last["round"]) == (2, 3) and first["l2"] > 0
     weights, logits = zip(*(loop.evaluated[0] for loop in loops), strict=True)
-    assert first["l2"] == pytest.approx(torch.pdist(torch.stack(weights)).square().mean(), 1e-4)
+    assert first["l2"] == pytest.approx(
+        torch.pdist(torch.stack(weights)).square().mean().item(), 1e-4
+    )
     p = torch.stack(logits).double().softmax(-1)
     q = p.roll(1, 0)
     bits = (p * (2 * p / (p + q)).log2() + q * (2 * q / (p + q)).log2()).sum(-1) / 2
@@ -131,7 +133,7 @@ def test_disagreement_is_that_of_the_evaluated_replicas(tmp_path: Path) -> None:
 def test_a_sketch_keeps_the_norm_of_a_vector_with_unequal_layers() -> None:
     vector = torch.randn(100_003, generator=torch.Generator().manual_seed(0))
     vector[70_000:] *= 10
-    assert sketch_parameters(vector).norm() == pytest.approx(vector.norm(), 0.1)
+    assert sketch_parameters(vector).norm().item() == pytest.approx(vector.norm().item(), 0.1)
 
 
 @pytest.mark.parametrize("returned", [None, {"loss": 1.0}, torch.ones(3), (1, -1), (1, 2, 3)])

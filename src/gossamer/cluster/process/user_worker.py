@@ -8,6 +8,7 @@ tape. A worker that returns after another has finished saves no model.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,6 +30,8 @@ from gossamer.membership.protocol import View
 from gossamer.runtime.context import WorkerContext
 from gossamer.training.layout import gather
 from gossamer.utils.run_files import FINAL
+
+_log = logging.getLogger(__name__)
 
 
 class UserWorkerProcess(WorkerProcess):
@@ -107,7 +110,7 @@ class UserWorkerProcess(WorkerProcess):
             return False
         assert self._ctx is not None
         self._ctx.num_rounds = index
-        self._emit("ended_early", end.model_dump())
+        _log.warning("the run ends early, as worker %d has asked: %s", end.worker, end.reason)
         if self.job.checkpoint_every and index % self.job.checkpoint_every:
             await self._save(state, may_overlap=False)
         return True
