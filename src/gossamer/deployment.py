@@ -110,6 +110,7 @@ def coordinator_of(
         measure_every=recipe.measure.every,
         begin_again=begin_again,
         note=note,
+        track=recipe.run.track,
     )
 
 

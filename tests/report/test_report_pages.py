@@ -23,7 +23,6 @@ from gossamer.commands.report import picture_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.figures import loss_plots
-from gossamer.report.followed import FollowedRun
 from gossamer.report.page import Page
 from gossamer.report.records import (
     BLOCKED,
@@ -313,33 +312,3 @@ def test_each_update_of_a_live_page_names_one_part_of_its_figure(crashed: Record
     for figure, sources in json.loads(page.news())["columns"].items():
         for name in sources:
             assert json.dumps(items[figure]).count(f'"name": "{items["source"]}{name}"') == 1
-
-
-def test_a_run_at_an_address_is_followed_from_answer_to_answer() -> None:
-    def answer(rounds: int, blocked_s: float) -> dict[str, Any]:
-        worker = {
-            "role": "worker", "alive": True, "rounds_completed": rounds, "loss": 4.0 - rounds,
-            "blocked_s": blocked_s, "bytes_sent": 10 * rounds, "utilization": 0.5,
-            "hidden_s": 2.0 * (rounds == 2), "sent_to": [7],
-        }  # fmt: skip
-        lost = {"age_s": 1.0, "kind": "lost", "fields": {"worker": 1, "cause": "crash"}}
-        return {
-            "workers": [{"worker": 0, **worker}, {"worker": 1, **worker}],
-            "events": [lost] if rounds == 2 else [], "num_workers": 2, "num_rounds": 9,
-            "note": "", "phase": "running", "pairs": [],
-        }  # fmt: skip
-
-    run = FollowedRun("host:1")
-    run.on_status(answer(0, 0.0), 100.0)
-    run.on_status(answer(1, 3.0), 110.0)
-    record = run.on_status(answer(2, 3.0), 120.0)
-    assert [(p.time_s, p.value) for p in record.points("train_loss")] == [(10.0, 3.0), (20.0, 2.0)]
-    assert record.exchanges() == {(0, 7): 2, (1, 7): 2}
-    first = [(s.activity, s.end_s - s.start_s) for s in record.spans() if s.worker == 0]
-    assert first == [(TRAINING, 7.0), (BLOCKED, 3.0), (HIDDEN, 2.0), (TRAINING, 8.0)]
-    assert [e["time_s"] for e in record.of("lost")] == [19.0]
-    shapes = [json.loads(Page("x", [record]).news())["shape"]]
-    for now_s in (130.0, 170.0):  # the axis gets another unit after a minute
-        record = run.on_status(answer(int(now_s / 10) - 10, 3.0), now_s)
-        shapes.append(json.loads(Page("x", [record]).news())["shape"])
-    assert shapes[0] == shapes[1] != shapes[2]

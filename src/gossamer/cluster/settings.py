@@ -17,6 +17,7 @@ from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.migrations.defaults import former_defaults_in
 from gossamer.outer.rule import outer_values_in
+from gossamer.tracking import TrackerName
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
@@ -121,6 +122,9 @@ class CoordinatorSettings(FoundingSettings):
     begin_again: bool = Field(
         default=False,
         description="begin a new run from round 0, even if the store or the workers have another",
+    )
+    track: tuple[TrackerName, ...] = Field(
+        default=(), description="experiment trackers that receive the run's history"
     )
     note: str | None = Field(default=None, description="line for the user, once it listens")
 

@@ -14,12 +14,17 @@ from gossamer.migrations.flags import report_files
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
+    from gossamer.report.history import RunHistory
     from gossamer.report.plots import Kind
     from gossamer.report.records import Record
 
+_INCIDENTS_PRINTED = 10
+
 RunsArgument = Annotated[
     list[Path],
-    typer.Argument(metavar="RUN...", help="Folders of runs or comparisons, finished or not."),
+    typer.Argument(
+        metavar="RUN...", help="Folders of runs or comparisons, or a coordinator's --store."
+    ),
 ]
 PngOption = Annotated[
     Path | None,
@@ -63,7 +68,7 @@ def report(
     """Print a table of runs, and write a page with interactive figures.
 
     The page is one file, and works offline. Runs that differ only in their seed are drawn as one
-    curve with its range.
+    curve with its range. A coordinator's store adds the history of each site.
 
     Examples:
 
@@ -71,10 +76,13 @@ def report(
 
         gossamer report runs/diloco-1 runs/diloco-2 --out both.html
 
+        gossamer report coordinator.sqlite
+
         gossamer report runs/demo-1 --pdf demo.pdf
     """
     from gossamer.report.chrome_trace import chrome_trace
-    from gossamer.report.records import pairs_by_run, read_records
+    from gossamer.report.followed import read_runs
+    from gossamer.report.records import pairs_by_run
     from gossamer.report.run_folder import write_file
     from gossamer.utils.files import SCHEMA_VERSION
 
@@ -83,7 +91,7 @@ def report(
     pictures: dict[Kind, Path | None] = {"png": png, "svg": svg, "pdf": pdf}
     for kind, file in pictures.items():
         check_ending(f"--{kind}", file, f".{kind}")
-    records = read_records(runs)
+    records, histories = read_runs(runs)
     files: dict[Path, bytes | str] = {
         file: picture_of(records, kind) for kind, file in pictures.items() if file is not None
     }
@@ -91,7 +99,7 @@ def report(
         files[trace] = chrome_trace(records)
     is_asked_for = out is not None or bool(files)
     if out is not None or not (files or plots is False):
-        files |= _page(records, out, runs)
+        files |= _page(records, histories, out, runs)
     written = [str(path) for path, content in files.items() if content]
     if empty := [str(path) for path, content in files.items() if not content]:
         print_note(f"not written, as no loss was measured yet: {', '.join(empty)}")
@@ -112,6 +120,7 @@ def report(
         )
         return
     _print_tables(records)
+    _print_incidents(histories)
     if written:
         print_note("written: " + ", ".join(written))
 
@@ -133,23 +142,39 @@ def _print_tables(records: Sequence[Record]) -> None:
             console.print(rates._replace(title=f"{label}: {rates.title}").for_terminal())
 
 
+def _print_incidents(histories: Sequence[RunHistory]) -> None:
+    from gossamer.report.tables import stdout_console
+
+    for history in histories:
+        lines = [history.line(event) for event in history.incidents()[-_INCIDENTS_PRINTED:]]
+        if lines:
+            text = "\n".join(["", f"{history.label}: newest incidents and changes", *lines])
+            stdout_console().print(text, markup=False, highlight=False, soft_wrap=True)
+
+
 def write_page(folder: Path) -> None:
     """Write the page of a run or comparison into its folder, and say where it is."""
-    from gossamer.report.records import read_records
+    from gossamer.report.followed import read_runs
     from gossamer.report.run_folder import write_file
 
-    for path, page in _page(read_records([folder]), None, [folder]).items():
+    for path, page in _page(*read_runs([folder]), None, [folder]).items():
         write_file(path, page)
         print_note(f"open the report in a browser: {path.resolve().as_uri()}")
 
 
-def _page(records: Sequence[Record], out: Path | None, runs: Sequence[Path]) -> dict[Path, str]:
+def _page(
+    records: Sequence[Record],
+    histories: Sequence[RunHistory],
+    out: Path | None,
+    runs: Sequence[Path],
+) -> dict[Path, str]:
     """Return the page by its path; nothing where no page was asked for and Bokeh is missing."""
     from gossamer.report.page import Page
 
     title = "Gossamer: " + ", ".join(folder.resolve().name for folder in runs)
+    folder = runs[0] if runs[0].is_dir() else runs[0].parent
     try:
-        return {out or runs[0] / "report.html": Page(title, records).html()}
+        return {out or folder / "report.html": Page(title, records, histories=histories).html()}
     except ConfigError as error:
         if out is not None:
             raise

@@ -15,7 +15,7 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.files import PROGRAM_JSON
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.shell import gossamer_command, printable
 from gossamer.utils.text_files import parse_toml, read_text
 
 if TYPE_CHECKING:
@@ -45,8 +45,8 @@ def status(
 ) -> None:
     """Show the state of a run between machines: workers, what they wait for, recent events.
 
-    It also shows the rate that payload has recently achieved between each two processes, and which
-    pairs are relayed.
+    It also shows the newest held-out loss and incidents, the rate that payload has recently
+    achieved between each two processes, and which pairs are relayed.
 
     Examples:
 
@@ -59,13 +59,18 @@ def status(
         print_json(answer)
         return
     from gossamer.cluster.net.certs import describe_peer
-    from gossamer.report.cluster_view import goodput_line, worker_table
+    from gossamer.report.cluster_view import (
+        goodput_line,
+        held_out_line,
+        newest_events,
+        worker_table,
+    )
     from gossamer.report.event_lines import event_line
     from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.tables import stdout_console
 
     console = stdout_console()
-    for line in filter(None, (*_headlines(answer), goodput_line(answer))):
+    for line in filter(None, (*_headlines(answer), goodput_line(answer), held_out_line(answer))):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
     if (
@@ -77,10 +82,13 @@ def status(
     recent = [event["fields"].get("message") for event in answer["events"]]
     for line in (line for line in answer["advice"] if line not in recent):
         console.print(f"warning: {line}", markup=False, highlight=False, soft_wrap=True)
-    for event in answer["events"]:
+    for event in newest_events(answer):
         at = datetime.now() - timedelta(seconds=event["age_s"])
         line = event_line(event["kind"], event["fields"], name=name)
-        console.print(f"{at:%H:%M:%S}  {line}", markup=False, highlight=False, soft_wrap=True)
+        day = "" if at.date() == datetime.now().date() else f"{at:%Y-%m-%d} "
+        console.print(
+            f"{day}{at:%H:%M:%S}  {printable(line)}", markup=False, highlight=False, soft_wrap=True
+        )
 
 
 def _headlines(answer: dict[str, Any]) -> list[str]:

@@ -18,6 +18,7 @@ from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
+    from gossamer.report.history import RunHistory
     from gossamer.report.page import Page
     from gossamer.report.records import Record
 
@@ -27,7 +28,7 @@ def watch(
         list[str],
         typer.Argument(
             metavar="RUN|ADDRESS...",
-            help="Folders of runs, or the address of a run's coordinator (HOST:PORT).",
+            help="Folders of runs, or a coordinator's address (HOST:PORT) or --store.",
         ),
     ],
     *,
@@ -42,8 +43,8 @@ def watch(
     """Show the figures of a run on a page that is updated while the run continues.
 
     The page also shows the round of how many, and the time left. Only this machine can open it.
-    Ctrl-C closes the page, and does not stop the run. With an address the figures begin now and
-    have no evaluations: the coordinator keeps no history.
+    Ctrl-C closes the page, and does not stop the run. With an address it shows the history that
+    the coordinator keeps: each site's figures from the first round on, and the incidents.
 
     Examples:
 
@@ -81,32 +82,34 @@ def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[
 
     def newest() -> Page:
         with one_at_a_time:
-            records = read()
+            records, histories = read()
             found = {record.label: pace.progress(record, time.monotonic()) for record in records}
         progress = {label: known for label, known in found.items() if known is not None}
-        return Page("Gossamer: " + ", ".join(runs), records, live=True, progress=progress)
+        title = "Gossamer: " + ", ".join(runs)
+        return Page(title, records, live=True, progress=progress, histories=histories)
 
     return newest
 
 
-def _reader(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], list[Record]]:
-    from gossamer.report.followed import FollowedRun
-    from gossamer.report.records import read_records
+def _reader(
+    runs: list[str], certs: Path | None, proxy: str | None
+) -> Callable[[], tuple[list[Record], list[RunHistory]]]:
+    from gossamer.report.followed import FollowedRun, read_runs
 
     folders = [Path(run) for run in runs]
-    if ":" not in runs[0] or folders[0].is_dir():
+    if ":" not in runs[0] or folders[0].exists():
         if proxy is not None:
             raise ConfigError(f"--proxy is for the address of a coordinator; {runs[0]} is a folder")
-        return lambda: read_records(folders)
+        return lambda: read_runs(folders)
     if len(runs) > 1:
         raise ConfigError(f"one address at a time, and nothing else; got {', '.join(runs)}")
     from gossamer.commands.status import ask
 
     (address,) = runs
-    followed = FollowedRun(address)
+    followed = FollowedRun()
 
-    def read() -> list[Record]:
-        answer = ask(address, certs, lambda client: client.status(), proxy)
-        return [followed.on_status(answer.model_dump(mode="json"), time.monotonic())]
+    def read() -> tuple[list[Record], list[RunHistory]]:
+        history = ask(address, certs, followed.update, proxy)
+        return [history.record()], [history]
 
     return read

@@ -29,6 +29,7 @@ SETTINGS = (
     "cluster.keep_checkpoints",
     "cluster.milestone_every",
     "faults.rejoin_moments",
+    "run.track",
 )
 
 

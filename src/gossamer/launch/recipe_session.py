@@ -76,7 +76,7 @@ class RecipeSession(Session):
             store=plan.folder.path / STORE,
             listen=resources.listen,
             run_id=plan.run_id,
-        )
+        ).model_copy(update={"track": ()})  # the folder feeds them, with the launcher's evaluations
         super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
         self._num_rounds = recipe.train.rounds
         self._totals = RoundTotals(
@@ -367,7 +367,7 @@ def first_round(
         rounds_to_resume_from,
     )
 
-    check_store_version(folder / STORE)  # `clear` removes it
+    check_store_version(folder / STORE)  # `clear` changes it
     for own in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB)):
         check_folder_version(own)
     indices = range(workers if syncers else max(workers, len(list(folder.glob(WORKER_GLOB)))))
@@ -397,7 +397,13 @@ def first_round(
 
 def clear(folder: Path) -> None:
     """Remove the coordinator's state and the results of finished workers from a stopped run."""
-    left = f"{STORE}*", f"{WORKER_GLOB}/{FINAL}"
-    for pattern in (*left, f"{WORKER_GLOB}/{SUMMARY}", f"{SYNCER_GLOB}/{SUMMARY}"):
+    from gossamer.cluster.coordinator.store import forget_state
+
+    forget_state(folder / STORE)
+    for pattern in (
+        f"{WORKER_GLOB}/{FINAL}",
+        f"{WORKER_GLOB}/{SUMMARY}",
+        f"{SYNCER_GLOB}/{SUMMARY}",
+    ):
         for file in folder.glob(pattern):
             file.unlink()

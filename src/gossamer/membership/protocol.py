@@ -12,8 +12,18 @@ import json
 from functools import cached_property
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    JsonValue,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+)
 
+from gossamer.membership.history_fields import SENT
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.settings import explain
 
@@ -23,6 +33,8 @@ LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
 PAIRS_REPORTED = 64  # with their rates, by one process
 PAIRS_SHOWN = 1024  # in a status: all those of 32 processes
+EVENTS_SENT = 256  # for the history, in one message
+EVENT_BYTES_MAX = 1 << 14
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
@@ -438,7 +450,55 @@ class Event(Message):
 
     age_s: Seconds
     kind: Short
-    fields: dict[Short, int | float | Text | None]
+    fields: dict[Short, int | float | Text | JsonValue]
+
+
+class SentEvent(Message):
+    """An event of a process for the run's history; `number` counts those of its sender."""
+
+    number: Counter
+    age_s: Annotated[float, Field(ge=0, lt=1e9)]
+    kind: Short
+    generation: Counter
+    fields: dict[Short, JsonValue]
+
+    @field_validator("fields")
+    @classmethod
+    def _check_fields(cls, fields: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        if (declared := SENT.get(info.data.get("kind", ""))) is None:
+            raise ValueError(f"the kind of an event is one of {', '.join(SENT)}")
+        if len(json.dumps(fields)) > EVENT_BYTES_MAX:
+            raise ValueError(f"an event has at most {EVENT_BYTES_MAX} bytes")
+        return declared.model_validate(fields).model_dump()
+
+
+class EventBatch(FromProcess):
+    """The oldest events in a process's outbox, whose name is `sender`."""
+
+    sender: Identity
+    events: Annotated[tuple[SentEvent, ...], Field(max_length=EVENTS_SENT)]
+
+
+class HistoryRequest(Message):
+    """A request for the run's history, after the `last` of an earlier page."""
+
+    after: Counter = 0
+
+
+class HistoryPage(Message):
+    """A part of the run's history, each event as JSON; empty at its end."""
+
+    run_id: Identity
+    events: tuple[str, ...]
+    last: Counter
+
+
+class HeldOutLoss(Message):
+    """The held-out loss over all sites; `replica`: each has evaluated its own weights."""
+
+    round: Counter
+    loss: float | None  # None: not finite
+    replica: bool
 
 
 class Status(Message):
@@ -456,6 +516,8 @@ class Status(Message):
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
     events: tuple[Event, ...] = ()  # the newest few, oldest first
+    incidents: tuple[Event, ...] = ()  # the same, of the whole history
+    held_out: HeldOutLoss | None = None  # the newest
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
@@ -492,6 +554,9 @@ KINDS: dict[str, type[Message]] = {
     "report": Report,
     "sketch": Sketch,
     "accepted": Accepted,
+    "events": EventBatch,
+    "ask_history": HistoryRequest,
+    "history": HistoryPage,
     "reassign": ReassignRequest,
     "leave": LeaveRequest,
     "dismiss": DismissRequest,

@@ -1,4 +1,4 @@
-"""The state of a coordinator, as the first release stored it."""
+"""The stores of coordinators of earlier releases."""
 
 from __future__ import annotations
 
@@ -7,6 +7,33 @@ from typing import Any
 from gossamer.migrations.recipes import upgrade_identity
 
 _KEEPALIVE_S = 3.5  # of training loops of one's own, which could not set it
+
+# Version 2 adds the run's history (`cluster.coordinator.history`), and changes nothing else.
+TO_VERSION_2 = """
+CREATE TABLE history (
+    id INTEGER PRIMARY KEY,
+    run TEXT NOT NULL,
+    kind TEXT NOT NULL,
+    worker INTEGER NOT NULL,
+    generation INTEGER NOT NULL,
+    round INTEGER NOT NULL,
+    shown INTEGER NOT NULL,
+    document TEXT NOT NULL
+);
+CREATE INDEX by_round ON history (run, kind, generation, round);
+CREATE INDEX shown_in_order ON history (run) WHERE shown;
+CREATE INDEX shown_by_series ON history (run, kind, worker) WHERE shown;
+CREATE TABLE series (
+    run TEXT NOT NULL,
+    kind TEXT NOT NULL,
+    worker INTEGER NOT NULL,
+    count INTEGER NOT NULL,
+    newest INTEGER,
+    PRIMARY KEY (run, kind, worker)
+);
+CREATE TABLE sender (name TEXT PRIMARY KEY, number INTEGER NOT NULL);
+PRAGMA user_version = 2;
+"""
 
 
 def upgrade_store(document: dict[str, Any]) -> dict[str, Any]:

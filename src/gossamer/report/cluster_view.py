@@ -153,6 +153,29 @@ def goodput_line(status: Status) -> str:
     return f"{used}goodput {status['goodput']:.0%} (the sites' time whose work reaches the model)"
 
 
+def held_out_line(status: Status) -> str:
+    """Return the newest held-out loss as a line; empty if there is none."""
+    if (newest := status["held_out"]) is None:
+        return ""
+    loss = "not finite" if newest["loss"] is None else f"{newest['loss']:.4g}"
+    whose = " (of the sites' own replicas)" if newest["replica"] else ""
+    return f"held-out loss {loss} after round {newest['round']}{whose}"
+
+
+def newest_events(status: Status) -> list[Mapping[str, Any]]:
+    """Return the recent events and the newest incidents, each once, oldest first."""
+    earlier = [
+        incident
+        for incident in status["incidents"]
+        if not any(
+            event["kind"] == incident["kind"]
+            and event["fields"].items() <= incident["fields"].items()
+            for event in status["events"]
+        )
+    ]
+    return sorted([*earlier, *status["events"]], key=lambda event: -event["age_s"])
+
+
 def _failures(row: Mapping[str, Any]) -> str:
     """Return a worker's repeated averages and failed exchanges as a line; empty if it has none."""
     counts = {"repeated average": row["retries"], "failed exchange": row["failed_exchanges"]}

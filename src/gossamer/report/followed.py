@@ -1,100 +1,147 @@
-"""The progress of a run between machines, collected from repeated status requests."""
+"""The sources of a run's history: a coordinator that answers, or its store."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+import shutil
+import tempfile
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
-from gossamer.report.pair_rates import pairs_of_status
-from gossamer.report.records import Record
+from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.store import Store, address_file, check_store_version, is_store
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.report.history import RunHistory
+from gossamer.report.records import Event, Record, read_records
+from gossamer.report.worker_folders import worker_folders
+from gossamer.utils.shell import print_note
+
+if TYPE_CHECKING:
+    from gossamer.cluster.coordinator.client import Client
+
+_ADDED_MAX = 10_000  # events, after which a follower takes the thinned history anew
+_LOG_HEADER_BYTES = 32
+_COPY_ATTEMPTS = 20
 
 
 class FollowedRun:
-    """Collects the events of a run from its coordinator's answers.
+    """The history of the run at a coordinator; each update asks only for what is new."""
 
-    A coordinator reports the present state of the run, not its history. So this record begins with
-    the first answer, and has a round for each answer in which a new round has ended.
-    """
+    def __init__(self) -> None:
+        self._run_id = ""
+        self._events: list[Event] = []
+        self._last = 0
+        self._events_max: int | None = None
 
-    def __init__(self, address: str) -> None:
-        self._address = address
-        self._events: list[dict[str, Any]] = []
-        self._began_s: float | None = None
-        self._before: dict[int, tuple[float, Mapping[str, Any]]] = {}  # worker: time, its figures
-        self._newest_s = 0.0  # time of the newest event that is kept
-
-    def on_status(self, answer: Mapping[str, Any], now_s: float) -> Record:
-        """Return the run so far.
-
-        Args:
-            answer: the coordinator's status, as JSON.
-            now_s: of a steady clock.
-        """
-        if self._began_s is None:
-            self._began_s = self._newest_s = now_s
-        time_s = now_s - self._began_s
-        workers = [w for w in answer["workers"] if w["role"] == "worker"]
-        for event in answer["events"]:
-            at_s = now_s - event["age_s"]
-            if at_s > self._newest_s:
-                shown = {"kind": event["kind"], "time_s": at_s - self._began_s, **event["fields"]}
-                self._events.append(shown)
-        self._newest_s = now_s
-        self._record_activity(workers, time_s)
-        done = min((w["rounds_completed"] for w in workers if w["alive"]), default=0)
-        losses = [w["loss"] for w in workers if w["loss"] is not None]
-        recorded = [event["round"] for event in self._events if event["kind"] == "round"]
-        if done > max(recorded, default=0):
-            self._events.append(
-                {
-                    "kind": "round",
-                    "round": done,
-                    "time_s": time_s,
-                    "train_loss": sum(losses) / len(losses) if losses else None,
-                    "bytes_sent_total": sum(w["bytes_sent"] for w in workers),
-                }
-            )
-        alive = [w for w in workers if w["alive"]]
-        row = {
-            "method": self._address,
-            "world": "cluster",
-            "workers": answer["num_workers"],
-            "rounds": answer["num_rounds"],
-            "rounds_done": done,
-            "last_train_loss": sum(losses) / len(losses) if losses else None,
-            "utilization": sum(w["utilization"] for w in alive) / len(alive) if alive else None,
-            "goodput": answer.get("goodput"),
-            "time_s": time_s,
-            "bytes_sent": sum(w["bytes_sent"] for w in workers) / answer["num_workers"],
-            "failure": None,
-        }
-        state = answer["note"] or f"{answer['phase']}, round {done} of {answer['num_rounds']}"
-        return Record(
-            self._address, Path(), row, {}, state, list(self._events), pairs_of_status(answer)
-        )
-
-    def _record_activity(self, workers: list[Mapping[str, Any]], time_s: float) -> None:
-        """Record how long each worker has trained and was blocked since the last answer."""
-        for worker in workers:
-            index = worker["worker"]
-            before_s, before = self._before.get(index, (time_s, worker))
-            self._before[index] = time_s, worker
-            if not worker["alive"] or time_s == before_s:
+    async def update(self, client: Client) -> RunHistory:
+        """Return the run so far. Raises as `Client.status` does."""
+        status = await client.status()
+        while True:
+            page = await client.history(self._last)
+            is_long = self._events_max is not None and len(self._events) > self._events_max
+            if self._events and (page.run_id != self._run_id or is_long):
+                self._events, self._last, self._events_max = [], 0, None
                 continue
-            left_s = time_s - before_s
-            times = {}
-            for key in ("blocked_s", "hidden_s"):
-                times[key] = min(max(0.0, worker[key] - before[key]), left_s)
-                left_s -= times[key]
-            is_new_round = worker["rounds_completed"] > before["rounds_completed"]
-            self._events.append(
-                {
-                    "kind": "activity",
-                    "worker": index,
-                    "time_s": time_s,
-                    "training_s": left_s,
-                    **times,
-                    "sent_to": worker["sent_to"] if is_new_round else [],
-                }
-            )
+            if not page.events:
+                break
+            self._events += map(json.loads, page.events)
+            self._run_id, self._last = page.run_id, page.last
+        self._events_max = self._events_max or len(self._events) + _ADDED_MAX
+        phase = "ended" if status.phase == "ended" else "running"
+        return RunHistory(list(self._events), Path(), phase, status.model_dump(mode="json"))
+
+
+def read_runs(paths: Sequence[Path]) -> tuple[list[Record], list[RunHistory]]:
+    """Return the runs in folders and coordinators' stores, and the histories of those with a store.
+
+    A run's row comes from its journals if they are there, and else from the history.
+    """
+    folders, of_stores, histories = [], [], []
+    for path in dict.fromkeys(paths):
+        files = sorted(path.glob("*")) if path.is_dir() else [path]
+        stores = [file for file in files if _is_main_file(file)]
+        if not stores or _has_journals(path):
+            folders.append(path)
+        for store in stores:
+            try:
+                history = stored_history(store)
+            except CheckpointError as error:
+                if path not in folders:
+                    raise
+                print_note(f"no history: {error}")
+                continue
+            if history is not None:
+                histories.append(history)
+                of_stores += [] if path in folders else [history.record()]
+            elif path not in folders:
+                raise ConfigError(
+                    f"{store} has no history, which coordinators keep since 0.4.0; give the "
+                    f"folder of the run's workers"
+                )
+    return [*(read_records(folders) if folders else ()), *of_stores], histories
+
+
+def _is_main_file(file: Path) -> bool:
+    return file.suffix != ".damaged" and file.is_file() and is_store(file)
+
+
+def _has_journals(path: Path) -> bool:
+    return path.is_dir() and ((path / "metrics.jsonl").exists() or bool(worker_folders(path)))
+
+
+def stored_history(path: Path) -> RunHistory | None:
+    """Return the history of the newest run in a store, if any. Raises `CheckpointError`.
+
+    It reads a copy: a running coordinator locks its store, and a report must change no file.
+    """
+    check_store_version(path)
+    with tempfile.TemporaryDirectory() as folder:
+        copy = Path(folder) / path.name
+        _copy_store(path, copy)
+        try:
+            with closing(Store(copy)) as store:
+                events, saved = _shown_events(store), store.load()
+        except CheckpointError as error:
+            raise CheckpointError(str(error).replace(str(copy), str(path))) from None
+    phase = "running" if address_file(path).exists() else "stopped"
+    if saved is not None and saved["membership"].get("phase") == "ended":
+        phase = "ended"
+    return RunHistory(events, path.parent, phase) if events else None
+
+
+def _shown_events(store: Store) -> list[Event]:
+    events: list[Event] = []
+    for (run_id,) in store.query("SELECT run FROM history ORDER BY id DESC LIMIT 1"):
+        history, last = History(store, run_id, num_workers=1), 0
+        while (page := history.page(last)).events:
+            events += map(json.loads, page.events)
+            last = page.last
+    return events
+
+
+def _copy_store(path: Path, copy: Path) -> None:
+    """Copy a store that may be in use.
+
+    SQLite changes only pages that are in its write-ahead log, until it begins that anew with
+    another header. So the file and then the log are consistent if the header has stayed.
+    """
+    log, copied_log = Path(f"{path}-wal"), Path(f"{copy}-wal")
+
+    def header() -> bytes:
+        with suppress(FileNotFoundError), log.open("rb") as file:
+            return file.read(_LOG_HEADER_BYTES)
+        return b""
+
+    for _ in range(_COPY_ATTEMPTS):
+        before = header()
+        shutil.copyfile(path, copy)
+        copied_log.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            shutil.copyfile(log, copied_log)
+        if header() == before:
+            return
+    raise CheckpointError(
+        f"{path} changes faster than it can be read; use `gossamer watch ADDRESS`"
+    )

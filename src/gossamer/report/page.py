@@ -23,6 +23,8 @@ from gossamer.report.figures import (
     sweep_plots,
     timeline_plot,
 )
+from gossamer.report.history import RunHistory
+from gossamer.report.history_figures import history_plots
 from gossamer.report.pair_rates import rate_table
 from gossamer.report.plots import Look, looks_of
 from gossamer.report.records import (
@@ -53,12 +55,18 @@ class Page:
     Args:
         live: the page asks its server for updates (see `Page.news`).
         progress: of the runs that are running, by label.
+        histories: of the runs whose coordinator or its store was read.
     """
 
     title: str
     records: Sequence[Record]
     live: bool = False
     progress: Mapping[str, RunStanding] = field(default_factory=dict)
+    histories: Sequence[RunHistory] = ()
+
+    @cached_property
+    def _histories(self) -> list[tuple[RunHistory, dict[str, Plot]]]:
+        return [(h, history_plots(h, f"history-{i}")) for i, h in enumerate(self.histories)]
 
     @cached_property
     def _looks(self) -> dict[str, Look]:
@@ -103,6 +111,7 @@ class Page:
     def plots(self) -> list[Plot]:
         """Return all figures."""
         workers = [plot for plots in self._runs.values() for plot in plots.values()]
+        workers += [plot for _, plots in self._histories for plot in plots.values()]
         sent = [self._sent] if self._sent is not None else []
         sweeps = [plot for plots in self._sweeps.values() for plot in plots]
         return [*self._losses.values(), *sweeps, *workers, *self._disagreements.values(), *sent]
@@ -123,6 +132,7 @@ class Page:
             title=printable(self.title),
             live=self.live,
             results=Markup(self._results()),
+            histories=self._histories,
             losses=self._losses,
             sweeps=self._sweeps,
             runs=self._runs,
@@ -192,6 +202,11 @@ class Page:
             body=body,
             remarks=remarks(rows),
             rates=rates,
+            incidents=[
+                (h.label, len(events), [h.line(event) for event in events[-_FAULTS_SHOWN:]])
+                for h in self.histories
+                if (events := h.incidents())
+            ],
             faults=faults[:_FAULTS_SHOWN] + ([f"and {more} more"] if more > 0 else []),
         )
 

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
+from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
@@ -36,6 +37,9 @@ from gossamer.membership.protocol import (
     Dismissed,
     DismissRequest,
     Effort,
+    EventBatch,
+    HistoryPage,
+    HistoryRequest,
     JoinReply,
     JoinRequest,
     LeaveCause,
@@ -67,6 +71,7 @@ SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`
 AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
 _PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+_LAST_EVENTS_S = 2.0  # by which a silent coordinator may delay a process that leaves
 _CUT_S = 2.0  # a proxy may end connections regularly, so shorter outages behind one are not logged
 _TEMPORARY = frozenset(
     {
@@ -143,6 +148,7 @@ class Client:
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
         self.connected = False
+        self.outbox = Outbox()
         self.answer = Accepted(revision=0)  # to the newest report
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
@@ -330,6 +336,23 @@ class Client:
         except (_Away, ConfigError, OutOfSync, RunFailed) as error:
             _log.debug("the sketch of round %d is not delivered: %s", round_index, error)
 
+    async def send_events(self, timeout_s: float | None = None) -> None:
+        """Empty the outbox, until a call fails or takes `timeout_s`; the rest stays for later."""
+        while self.connected and (events := self.outbox.oldest()):
+            batch = EventBatch(**self._identity(), sender=self.outbox.name, events=events)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._call("Record", batch, Accepted)
+            except (_Away, ConfigError, TimeoutError) as error:  # reports meet and explain the same
+                _log.debug("events stay in the outbox: %s", error)
+                return
+            self.outbox.confirm(events[-1].number)
+
+    async def history(self, after: int = 0) -> HistoryPage:
+        """Return the page of the run's history after an earlier one. Raises as `join` does."""
+        request = HistoryRequest(after=after)
+        return await self._call_with_retries("History", request, HistoryPage, idle=True)
+
     async def reassign(self, joiner: int, attempt: int, reason: str) -> View:
         """Ask for another donor, as either the joiner or its donor; return the newest view.
 
@@ -364,9 +387,11 @@ class Client:
             effort=effort,
         )
         try:
+            await self.send_events(_LAST_EVENTS_S)  # first, as the coordinator ends with its run
             async with asyncio.timeout(timeout_s):
                 await self._call_with_retries("Leave", request, Accepted)
-                return True
+            await self.send_events(_LAST_EVENTS_S)  # to one that has only just come back
+            return True
         except TimeoutError:
             return False
         except ConfigError as error:

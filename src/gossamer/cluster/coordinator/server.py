@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -35,9 +36,11 @@ from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
+from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.store import Store, address_file
+from gossamer.cluster.coordinator.trackers import TrackerFeed
 from gossamer.cluster.net.addresses import dial, split_address
 from gossamer.cluster.net.certs import (
     COORDINATOR,
@@ -63,6 +66,10 @@ from gossamer.membership.protocol import (
     Dismissed,
     DismissRequest,
     Event,
+    EventBatch,
+    HeldOutLoss,
+    HistoryPage,
+    HistoryRequest,
     JoinReply,
     JoinRequest,
     LeaveRequest,
@@ -126,6 +133,8 @@ class Coordinator:
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
             self._listed_at_start = self._gate.listed()
             self.membership = self._resume(saved)
+            self._trackers = TrackerFeed(settings, self.membership.run_id)
+            self._open_history()
         except (ConfigError, CheckpointError):
             self._store.close()
             raise
@@ -178,6 +187,16 @@ class Coordinator:
         now = self._clock.now()
         base = random.getrandbits(32)
         return Membership(self._plan, run_id, history=history, base=base, now_s=now)
+
+    def _open_history(self) -> None:
+        run_id = self.membership.run_id
+        self.history = History(self._store, run_id, self.settings.workers, self._trackers)
+        about = {"run_id": run_id, **self.settings.identity()}
+        self.history.add("start", about, self.membership.generation)
+
+    def _complete_rounds(self) -> None:
+        running = (record for record in self.membership.seats if record.phase == "running")
+        self.history.complete_rounds([r.worker for r in running if r.role == "worker"])
 
     def _begin_revisions(self, newest: int, *, known: int) -> None:
         """Start a range of revisions that no earlier coordinator of the run can have used.
@@ -262,6 +281,7 @@ class Coordinator:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._store.close()
+        self._trackers.close()
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -274,8 +294,18 @@ class Coordinator:
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
         status = status_of(self.membership, now, events)
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
+        status = status.model_copy(update=self._of_history())
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         return status.model_copy(update={**kept, "advice": self.advice})
+
+    def _of_history(self) -> dict[str, Any]:
+        """Return the fields of the status that come from the history."""
+        held_out = self.history.latest_held_out()
+        incidents = tuple(
+            Event(age_s=max(0.0, time.time() - row.pop("at_s")), kind=row.pop("kind"), fields=row)
+            for row in map(dict, self.history.incidents()[-KEPT_EVENTS:])
+        )
+        return {"incidents": incidents, "held_out": held_out and HeldOutLoss(**held_out)}
 
     async def _tick(self) -> None:
         """Advance the membership's time periodically, which ends the leases that run out."""
@@ -286,6 +316,7 @@ class Coordinator:
             self._commit()
             if self._relaying is not None:
                 self._relaying.tick()
+            self._complete_rounds()
             self._adviser.look(self.membership.seats)
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
@@ -349,6 +380,10 @@ class Coordinator:
         """Report an event."""
         if fields.get("start") != "wait":  # which says only that nothing is decided yet
             self._newest_events.append((self._clock.now(), kind, fields))
+            try:
+                self.history.add(kind, fields, self.membership.generation)
+            except CheckpointError as error:
+                self._fail(error)
         _log.info("%s %s", kind, fields)
         if self._listener is not None:
             self._listener(kind, fields)
@@ -428,6 +463,8 @@ class Coordinator:
             "Restore": (RestoreRequest, self._restore),
             "Report": (Report, self._report),
             "Sketch": (Sketch, self._sketch),
+            "Record": (EventBatch, self._record),
+            "History": (HistoryRequest, self._history_page),
             "Reassign": (ReassignRequest, self._reassign),
             "Leave": (LeaveRequest, self._leave),
             "Dismiss": (DismissRequest, self._drain),
@@ -536,6 +573,7 @@ class Coordinator:
             self._own_ranges.clear()
         former = self.membership.revision
         self.membership = membership
+        self._open_history()
         self._begin_revisions(max(former, known), known=known)
         while self._watchers:  # they attach again, to the run as it is now
             self._watchers.popitem()[1].set()
@@ -559,6 +597,18 @@ class Coordinator:
             self._emit("disagreement", fields)
         return Accepted(revision=self.membership.revision)
 
+    async def _record(self, request: EventBatch, context: Any) -> Accepted:
+        """Store a process's events, even if it was evicted: they may say why."""
+        self._certified(context, request.worker)
+        if request.run_id != self.membership.run_id or request.worker >= len(self.membership.seats):
+            raise EventRefused(FORGOTTEN, "these events are not of this run", permanent=False)
+        self.history.receive(request)
+        self._complete_rounds()
+        return Accepted(revision=self.membership.revision)
+
+    async def _history_page(self, request: HistoryRequest, context: Any) -> HistoryPage:
+        return self.history.page(request.after)
+
     async def _reassign(self, request: ReassignRequest, context: Any) -> View:
         self._certified(context, request.worker)
         self.membership.reassign(request, self._clock.now())
@@ -570,6 +620,7 @@ class Coordinator:
         if request.cause == "finished":
             self._request_restore(request.run_id)
         self.membership.leave(request, self._clock.now())
+        self._complete_rounds()
         return Accepted(revision=self.membership.revision)
 
     async def _drain(self, request: DismissRequest, context: Any) -> Dismissed:

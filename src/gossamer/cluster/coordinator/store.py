@@ -1,4 +1,4 @@
-"""The coordinator's store: an SQLite file with the state of one run, and a log of its events.
+"""The coordinator's store: an SQLite file with the state of one run, its events and history.
 
 The state is JSON with a checksum, and is written in one transaction with the events. A process that
 is killed loses nothing that was saved. A power failure may lose the newest `lazy` saves; the
@@ -8,19 +8,23 @@ version before them is then complete.
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.migrations.stores import upgrade_store
+from gossamer.migrations.stores import TO_VERSION_2, upgrade_store
 
 APPLICATION_ID = 0x476F7373  # "Goss"
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
+_VERSIONS = (1, SCHEMA_VERSION)
 ADDRESS_SUFFIX = ".address"
 _WITHOUT = "the coordinator then gets the run from its workers"
+_log = logging.getLogger(__name__)
 
 _SCHEMA = f"""
 PRAGMA journal_mode = WAL;
@@ -37,7 +41,7 @@ CREATE TABLE event (
     document TEXT NOT NULL
 );
 PRAGMA application_id = {APPLICATION_ID};
-PRAGMA user_version = {SCHEMA_VERSION};
+{TO_VERSION_2}
 COMMIT;
 """
 
@@ -47,16 +51,42 @@ def address_file(store: Path) -> Path:
     return Path(f"{store}{ADDRESS_SUFFIX}")
 
 
+def is_store(path: Path) -> bool:
+    """Return whether a file is a coordinator's store, of any version."""
+    return _header(path)[1] == APPLICATION_ID
+
+
 def check_store_version(path: Path) -> None:
-    """Raise `UnknownVersion` where the store that is about to be removed is another release's."""
+    """Raise `UnknownVersion` if a store is a later release's."""
+    version, application = _header(path)
+    if application == APPLICATION_ID and version not in _VERSIONS:
+        raise UnknownVersion.of(path, version, _VERSIONS)
+
+
+def _header(path: Path) -> tuple[int, int]:
+    """Return a database's version and application; opening it would write beside it."""
     try:
         with path.open("rb") as file:
-            header = file.read(100)  # SQLite's; opening the database would write beside it
+            header = file.read(100)
     except OSError:
+        return 0, 0
+    return int.from_bytes(header[60:64]), int.from_bytes(header[68:72])
+
+
+def forget_state(path: Path) -> None:
+    """Remove the membership from a store, and keep the history. A damaged store is set aside."""
+    address_file(path).unlink(missing_ok=True)
+    if not path.exists():
         return
-    version, application = (int.from_bytes(header[at : at + 4]) for at in (60, 68))
-    if application == APPLICATION_ID and version != SCHEMA_VERSION:
-        raise UnknownVersion.of(path, version, [SCHEMA_VERSION])
+    try:
+        with closing(Store(path)) as store, store.transaction() as db:
+            db.execute("DELETE FROM state")
+    except UnknownVersion:
+        raise
+    except CheckpointError:
+        aside = path.replace(f"{path}.damaged")
+        Path(f"{path}-wal").unlink(missing_ok=True)
+        _log.warning("%s is damaged: the run's history begins anew; it is kept as %s", path, aside)
 
 
 class Store:
@@ -102,12 +132,15 @@ class Store:
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         (application,) = self._db.execute("PRAGMA application_id").fetchone()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if tables == 0 and application in (0, APPLICATION_ID) and version in (0, SCHEMA_VERSION):
+        if tables == 0 and application in (0, APPLICATION_ID) and version in (0, *_VERSIONS):
             self._db.executescript(_SCHEMA)
+            self._db.execute("PRAGMA wal_checkpoint")  # for `is_store`
         elif application != APPLICATION_ID:
             raise ConfigError(f"{self.path} is an SQLite file of another program")
+        elif version == 1:
+            self._db.executescript(f"BEGIN IMMEDIATE; {TO_VERSION_2} COMMIT;")
         elif version != SCHEMA_VERSION:
-            raise UnknownVersion.of(self.path, version, [SCHEMA_VERSION])
+            raise UnknownVersion.of(self.path, version, _VERSIONS)
         # Takes the lock, which stays until the process ends.
         self._db.executescript("BEGIN IMMEDIATE; COMMIT;")
 
@@ -140,22 +173,37 @@ class Store:
         text = json.dumps(document, separators=(",", ":"))
         text += f"\n{zlib.crc32(text.encode())}"
         rows = [(revision, kind, json.dumps(fields)) for kind, fields in events]
-        try:
-            self._db.execute(f"PRAGMA synchronous = {'NORMAL' if lazy else 'FULL'}")
-            self._db.execute("BEGIN IMMEDIATE")
-            self._db.execute(
+        with self.transaction(lazy=lazy) as db:
+            db.execute(
                 "INSERT INTO state VALUES (1, ?, ?) ON CONFLICT (id) DO UPDATE "
                 "SET revision = excluded.revision, document = excluded.document",
                 (revision, text),
             )
-            self._db.executemany(
-                "INSERT INTO event (revision, kind, document) VALUES (?, ?, ?)", rows
-            )
-            self._db.execute("COMMIT")
+            db.executemany("INSERT INTO event (revision, kind, document) VALUES (?, ?, ?)", rows)
+
+    @contextmanager
+    def transaction(self, *, lazy: bool = False) -> Iterator[sqlite3.Connection]:
+        """Write all or nothing; `lazy` and errors as in `save`."""
+        try:
+            self._db.execute(f"PRAGMA synchronous = {'NORMAL' if lazy else 'FULL'}")
+            self._db.execute("BEGIN IMMEDIATE")
+            try:
+                yield self._db
+                self._db.execute("COMMIT")
+            finally:
+                if self._db.in_transaction:
+                    self._db.execute("ROLLBACK")
         except sqlite3.Error as error:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK")
             raise CheckpointError(f"{self.path} cannot be written: {error}") from None
+
+    def query(self, statement: str, *values: object) -> list[Any]:
+        """Return the rows of an SQL query. Raises `CheckpointError` if the file is damaged."""
+        try:
+            return self._db.execute(statement, values).fetchall()
+        except sqlite3.Error as error:
+            raise CheckpointError(
+                f"{self.path} cannot be read: {error}; remove it: {_WITHOUT}"
+            ) from None
 
     def events(self) -> list[tuple[str, dict[str, Any]]]:
         """Return the run's events, oldest first."""

@@ -61,6 +61,7 @@ _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
 RESTART_S = 60.0  # long enough for a coordinator that is started again by a program
+EVENTS_EVERY_S = 0.25  # a process that is killed takes the newer ones with it
 SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions and reports are below this
 CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
 LONG_VECTOR = 1 << 20  # parameters; arithmetic on fewer takes less time than another thread
@@ -97,7 +98,7 @@ class Process(Participant):
         super().__init__()
         self.job = self._given_job = job
         self._link = link
-        self._events = events
+        self._events: Events = partial(self._keep_for_history, events)
         self._engine, self._replica = self._build()
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
@@ -223,6 +224,7 @@ class Process(Participant):
             main,
             asyncio.create_task(self._watch(), name="watch"),
             asyncio.create_task(self._report(), name="report"),
+            asyncio.create_task(self._send_events(), name="history"),
             asyncio.create_task(self._watch_waits(), name="reach"),
             asyncio.create_task(self._warn_of_expiry(), name="expiry"),
             asyncio.create_task(self._copier.watch(), name="copies"),
@@ -514,6 +516,18 @@ class Process(Participant):
             await self._client.report(standing)
         except OutOfSync as error:
             await self._on_evicted(error, incarnation)
+
+    def _keep_for_history(self, listener: Events, kind: str, fields: dict[str, Any]) -> None:
+        """Queue an event for the coordinator, and pass it on."""
+        if hasattr(self, "_entered"):  # before that it has no part in the run
+            self._client.outbox.put(kind, fields, self._entered.generation)
+        listener(kind, fields)
+
+    async def _send_events(self) -> None:
+        """Send events for the run's history, apart from the reports, on which others may wait."""
+        while True:
+            await asyncio.sleep(EVENTS_EVERY_S)
+            await self._client.send_events()
 
     async def _on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Handle an eviction, which the coordinator may report many times."""

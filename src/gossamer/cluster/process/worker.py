@@ -464,6 +464,7 @@ class WorkerProcess(Process, Worker):
             "utilization": progress.utilization(),
             "goodput": self._goodput(),
             "digest": await self._event_digest(state),
+            "learning_rate": float(self._replica.learning_rate),
             "activity": ctx.round_activity,
             **progress.totals(),
         }

@@ -1,0 +1,274 @@
+"""The run's history in the coordinator's store: each site's rounds, evaluations and incidents.
+
+Every event stays on disk, and only the newest of each series (a kind and a site) in memory. Pages
+read the events that are marked `shown`. A long series is thinned as it grows, so that they read a
+bounded number, however long the run is.
+
+An event is a flat dict with `kind`, `worker`, `generation` and `at_s`, the coordinator's Unix time.
+`RunFold` sums the sites up: "round", once all who take part have done it, and "measure", the
+held-out loss so far, which replaces an earlier one of its round. "thinned" says that rounds are
+hidden.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from gossamer.cluster.coordinator.store import Store
+from gossamer.cluster.storage.fold import RunFold
+from gossamer.errors import CheckpointError
+from gossamer.membership.protocol import MAX_MESSAGE_BYTES, EventBatch, HistoryPage
+from gossamer.utils.files import to_json
+from gossamer.utils.thinning import thinned
+
+Row = dict[str, Any]
+
+INCIDENTS = (
+    *("lost", "update_rejected", "updates_jumped", "diverged"),
+    *("rollback", "settings_changed", "ended_early"),
+)
+_NOBODY = -1  # the worker of the run's own events, in the tables
+_SUMMED = ("samples", "bytes_sent")
+_FOLDED = ("worker", "round", "loss", "utilization", "goodput", "loss_sum", "count", "replica")
+# The figures whose highest (1) or lowest (-1) values survive thinning.
+_PEAKS = {
+    "boundary": (("loss", 1), ("update_norm", 1), ("blocked_s", 1), ("tokens_per_s", -1)),
+    "round": (("train_loss", 1), ("train_loss", -1)),
+    "measure": (("eval_loss", 1), ("eval_loss", -1)),
+    "disagreement": (("l2", 1), ("js", 1)),
+}
+
+
+class History:
+    """One run's history. Methods that write raise `CheckpointError` if the disk fails.
+
+    Args:
+        num_workers: that the run was planned for; the more, the fewer rounds of each are shown.
+        listener: called with each event when it is stored.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        run_id: str,
+        num_workers: int,
+        listener: Callable[[Row], None] = lambda row: None,
+    ) -> None:
+        self._store = store
+        self._run_id = run_id
+        self._listener = listener
+        self._num_spans = max(16, min(256, 2048 // num_workers))
+        self._late = Counter[str]()  # work of rounds that were already summed up
+        self._written: list[Row] = []
+        self._counts: dict[tuple[str, int], int] = {}
+        self._newest: dict[tuple[str, int], Row] = {}
+        for kind, worker, count, document in store.query(
+            "SELECT s.kind, s.worker, count, document FROM series s "
+            "JOIN history ON id = newest WHERE s.run = ?",
+            run_id,
+        ):
+            self._counts[kind, worker] = count
+            self._newest[kind, worker] = json.loads(document)
+
+    # -------------------------------------------------------------------------------------- reading
+
+    def latest(self) -> dict[int, Row]:
+        """Return each site's newest round, with the fields in `membership.history_fields`."""
+        return {worker: row for (kind, worker), row in self._newest.items() if kind == "boundary"}
+
+    def latest_held_out(self) -> Row | None:
+        """Return the newest held-out `loss` of all sites, with its `round` and `replica`."""
+        row = self._newest.get(("measure", _NOBODY))
+        if row is None or is_abandoned(row, self._newest.get(("rollback", _NOBODY))):
+            return None
+        return {"round": row["round"], "loss": row["eval_loss"], "replica": row["replica"]}
+
+    def counts(self) -> dict[tuple[str, int | None], int]:
+        """Return the number of events by kind and worker; None is the run itself."""
+        return {(kind, None if w == _NOBODY else w): n for (kind, w), n in self._counts.items()}
+
+    def incidents(self) -> list[Row]:
+        """Return the newest incident of each kind and site, oldest first."""
+        rows = [row for (kind, _), row in self._newest.items() if kind in INCIDENTS]
+        return sorted(rows, key=lambda row: row["at_s"])
+
+    def page(self, after: int) -> HistoryPage:
+        """Return the shown events after an earlier page's `last`, as many as fit into a message."""
+        documents, room = [], MAX_MESSAGE_BYTES // 4  # escapes may triple a text
+        for index, document in self._store.query(
+            "SELECT id, document FROM history INDEXED BY shown_in_order "
+            "WHERE shown AND run = ? AND id > ? ORDER BY id LIMIT 1000",
+            self._run_id,
+            after,
+        ):
+            room -= len(document.encode())
+            if room < 0 and documents:
+                break
+            documents.append(document)
+            after = index
+        return HistoryPage(run_id=self._run_id, events=tuple(documents), last=after)
+
+    def _at(self, kind: str, generation: int, round_index: int) -> list[Row]:
+        """Return each site's newest event of a round."""
+        found = self._store.query(
+            "SELECT worker, document FROM history "
+            "WHERE run = ? AND kind = ? AND generation = ? AND round = ? ORDER BY id",
+            *(self._run_id, kind, generation, round_index),
+        )
+        return [json.loads(document) for document in dict(found).values()]
+
+    # -------------------------------------------------------------------------------------- writing
+
+    def add(self, kind: str, fields: Mapping[str, Any], generation: int) -> None:
+        """Store an event of the coordinator. A graceful end is stored as "left", not as "lost"."""
+        if kind == "lost" and fields.get("cause") in ("drained", "stopped", "finished"):
+            kind = "left"
+        row = {"generation": generation, **fields, "kind": kind, "at_s": time.time()}
+        with self._writing() as db:
+            self._insert(db, row)
+
+    def receive(self, batch: EventBatch) -> None:
+        """Store the events of a process, except those that it has sent before."""
+        known = self._store.query("SELECT number FROM sender WHERE name = ?", batch.sender)
+        number, now_s = known[0][0] if known else 0, time.time()
+        with self._writing() as db:
+            for event in batch.events:
+                if event.number <= number:
+                    continue
+                about = {"worker": batch.worker, "generation": event.generation}
+                row: Row = {**about, "kind": event.kind, "at_s": now_s - event.age_s}
+                if missing := event.number - number - 1:
+                    text = f"the history lacks {missing} events of worker {batch.worker}"
+                    self._insert(db, {**row, "kind": "warning", "message": text})
+                number = event.number
+                row = {**event.fields, **row}
+                self._insert(db, row)
+                if event.kind == "boundary" and _position(row) <= self._summed_up():
+                    self._late.update({key: row[key] for key in _SUMMED})
+            db.execute("REPLACE INTO sender VALUES (?, ?)", (batch.sender, number))
+
+    def complete_rounds(self, taking_part: Sequence[int]) -> None:
+        """Sum up the rounds that all these workers have done; with none, all that anybody has."""
+        reached = {worker: _position(row) for worker, row in self.latest().items()}
+        newest = max(reached.values(), default=(0, 0))
+        done = min((reached.get(worker, (0, 0)) for worker in taking_part), default=newest)
+        if done <= self._summed_up():
+            return
+        with self._writing() as db:
+            for position in self._store.query(
+                "SELECT DISTINCT generation, round FROM history WHERE run = ? AND kind = "
+                "'boundary' AND (generation, round) > (?, ?) AND (generation, round) <= (?, ?) "
+                "ORDER BY generation, round",
+                *(self._run_id, *self._summed_up(), *done),
+            ):
+                self._insert(db, self._round_of(self._at("boundary", *position)))
+
+    def _summed_up(self) -> tuple[int, int]:
+        row = self._newest.get(("round", _NOBODY))
+        return (0, 0) if row is None else _position(row)
+
+    def _round_of(self, sites: Sequence[Row]) -> Row:
+        before = self._newest.get(("round", _NOBODY), {})
+        row = _folded(sites)
+        for key in _SUMMED:
+            added = sum(site[key] for site in sites) + self._late.pop(key, 0)
+            row[f"{key}_total"] = before.get(f"{key}_total", 0) + added
+        return row
+
+    def _pool_held_out(self, db: sqlite3.Connection, newest: Row) -> None:
+        sites = self._at("held_out", *_position(newest))
+        if "eval_loss" not in (row := _folded(sites)):
+            return
+        db.execute(
+            "UPDATE history SET shown = 0 "
+            "WHERE run = ? AND kind = 'measure' AND generation = ? AND round = ?",
+            (self._run_id, *_position(newest)),
+        )
+        self._insert(db, row)
+
+    @contextmanager
+    def _writing(self) -> Iterator[sqlite3.Connection]:
+        before = dict(self._counts), dict(self._newest), self._late.copy()
+        written = self._written = []
+        try:
+            with self._store.transaction(lazy=True) as db:
+                yield db
+        except CheckpointError:
+            self._counts, self._newest, self._late = before
+            raise
+        for row in written:
+            self._listener(row)
+
+    def _insert(self, db: sqlite3.Connection, row: Row) -> None:
+        document = to_json(row)
+        row = json.loads(document)  # as after a restart: None for what is not finite
+        kind = row["kind"]
+        series = kind, _NOBODY if row.get("worker") is None else row["worker"]
+        index = db.execute(
+            "INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)",
+            (self._run_id, *series, *_position(row), kind != "held_out", document),
+        ).lastrowid
+        count = self._counts[series] = self._counts.get(series, 0) + 1
+        if kind == "measure" and _position(row) < _position(self._newest.get(series, row)):
+            index = None  # a straggler's share of an earlier evaluation
+        else:
+            self._newest[series] = row
+        db.execute(
+            "INSERT INTO series VALUES (?, ?, ?, ?, ?) ON CONFLICT (run, kind, worker) DO UPDATE "
+            "SET count = excluded.count, newest = coalesce(excluded.newest, newest)",
+            (self._run_id, *series, count, index),
+        )
+        self._written.append(row)
+        if kind == "held_out":
+            self._pool_held_out(db, row)
+        elif count > 4 * self._num_spans and count % (2 * self._num_spans) == 0:
+            self._thin(db, *series)
+
+    def _thin(self, db: sqlite3.Connection, kind: str, worker: int) -> None:
+        """Show fewer events of a series; the newest all stay."""
+        found = db.execute(
+            "SELECT id, round, document FROM history INDEXED BY shown_by_series "
+            "WHERE shown AND run = ? AND kind = ? AND worker = ? ORDER BY id",
+            (self._run_id, kind, worker),
+        ).fetchall()[: -self._num_spans]
+        if kind == "measure":  # stragglers' shares come out of order
+            found.sort(key=lambda cells: _position(json.loads(cells[2])))
+        rows = [json.loads(document) for _, _, document in found]
+        peaks = [
+            [math.inf if row.get(key) is None else sign * row[key] for row in rows]
+            for key, sign in _PEAKS.get(kind, ())
+        ]
+        kept = set(thinned([round_index for _, round_index, _ in found], peaks, self._num_spans))
+        hidden = [cells[:1] for place, cells in enumerate(found) if place not in kept]
+        db.executemany("UPDATE history SET shown = 0 WHERE id = ?", hidden)
+        if hidden and kind == "boundary" and ("thinned", _NOBODY) not in self._counts:
+            self._insert(db, {"kind": "thinned", "generation": 0, "at_s": time.time()})
+
+
+def is_abandoned(row: Mapping[str, Any], rollback: Mapping[str, Any] | None) -> bool:
+    """Return whether an event is of the rounds that a rollback has undone."""
+    if rollback is None:
+        return False
+    return bool(row["generation"] < rollback["generation"] and row["round"] > rollback["to_round"])
+
+
+def _folded(sites: Sequence[Row]) -> Row:
+    """Return the "round" or "measure" for the sites' events of one round."""
+    fold = RunFold(len(sites))
+    for site in sorted(sites, key=lambda site: site["at_s"]):
+        fields = {key: value for key, value in site.items() if key in _FOLDED}
+        fold.add(site["kind"], fields, time_s=site["at_s"])
+    (row,) = fold.events()
+    row["at_s"] = row.pop("time_s")
+    return {**row, "generation": sites[0]["generation"]}
+
+
+def _position(row: Mapping[str, Any]) -> tuple[int, int]:
+    return row["generation"], row.get("round") or 0

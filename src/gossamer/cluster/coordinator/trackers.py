@@ -1,0 +1,60 @@
+"""The coordinator's feed of the run's history to experiment trackers (`run.track`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.tracking import Tracking
+
+_OF_SITES = ("loss", "tokens_per_s", "learning_rate", "update_norm", "goodput", "blocked_s")
+_OF_ROUNDS = (
+    "train_loss",
+    "workers",
+    "utilization",
+    "goodput",
+    "samples_total",
+    "bytes_sent_total",
+)
+
+
+class TrackerFeed:
+    """Passes events of the history on. Raises `ConfigError` if a tracker's package is missing."""
+
+    def __init__(self, settings: CoordinatorSettings, run_id: str) -> None:
+        name, folder = f"run-{run_id[:8]}", settings.store.parent
+        self._trackers = [
+            Tracking(tracker, name=name, folder=folder, settings=settings.configuration)
+            for tracker in settings.track
+        ]
+        self._evaluations: dict[int, float | None] = {}  # by round; sites may still add to them
+
+    def __call__(self, row: Mapping[str, Any]) -> None:
+        """Log the figures of an event."""
+        if not self._trackers:
+            return
+        match row["kind"]:
+            case "boundary":
+                self._log(row["round"], {f"{k}/worker-{row['worker']}": row[k] for k in _OF_SITES})
+            case "round":
+                self._log_evaluations(before=row["round"])
+                self._log(row["round"], {key: row[key] for key in _OF_ROUNDS})
+            case "measure":
+                self._evaluations[row["round"]] = row["eval_loss"]
+            case "disagreement":
+                self._log(row["round"], {"consensus_l2": row["l2"], "js_distance": row.get("js")})
+
+    def close(self) -> None:
+        """Log what is left, and end the trackers' runs."""
+        self._log_evaluations(before=float("inf"))
+        while self._trackers:
+            self._trackers.pop().close()
+
+    def _log_evaluations(self, *, before: float) -> None:
+        for index in sorted(index for index in self._evaluations if index < before):
+            self._log(index, {"eval_loss": self._evaluations.pop(index)})
+
+    def _log(self, round_index: int, values: Mapping[str, float | None]) -> None:
+        for tracker in self._trackers:
+            tracker("round", {"round": round_index, **values})

@@ -1,0 +1,145 @@
+"""A run's history as its coordinator keeps it (`cluster.coordinator.history`), for reports."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned
+from gossamer.recipe.loading import flat
+from gossamer.report.event_lines import event_line
+from gossamer.report.pair_rates import pairs_of_status
+from gossamer.report.records import Event, Record
+from gossamer.utils.shell import printable
+
+_CURVES = ("boundary", "round", "measure", "disagreement")
+_TIMES = ("training_s", "hidden_s", "blocked_s")
+
+
+@dataclass(frozen=True)
+class RunHistory:
+    """The shown events of a run, oldest first; the first is "start".
+
+    Args:
+        path: the folder of its store.
+        phase: "running", "ended" or "stopped".
+        status: the coordinator's as JSON, if it was asked.
+    """
+
+    events: Sequence[Event]
+    path: Path
+    phase: str
+    status: Mapping[str, Any] | None = None
+
+    @cached_property
+    def _start(self) -> Event:
+        return self.of("start")[-1]
+
+    @property
+    def label(self) -> str:
+        """Return the run's name among others."""
+        return f"run {self._start['run_id'][:8]}"
+
+    @property
+    def is_thinned(self) -> bool:
+        """Return whether some rounds are left out."""
+        return bool(self.of("thinned"))
+
+    def of(self, *kinds: str) -> list[Event]:
+        """Return the events of these kinds."""
+        return [event for event in self.events if event["kind"] in kinds]
+
+    @cached_property
+    def series(self) -> dict[tuple[str, int | None], list[Event]]:
+        """Return the events of each curve by kind and worker, with the field `is_abandoned`.
+
+        A round is abandoned if a rollback has undone it, or if it was done again after a restart.
+        """
+        found: dict[tuple[str, int | None], list[Event]] = defaultdict(list)
+        for event in self.of(*_CURVES):
+            worker = event["worker"] if event["kind"] == "boundary" else None
+            found[event["kind"], worker].append(event)
+        rollbacks = self.of("rollback")
+        for (kind, _), events in found.items():
+            if kind != "boundary":  # the newest of each round has all sites' shares
+                newest = {(event["generation"], event["round"]): event for event in events}
+                events[:] = [newest[position] for position in sorted(newest)]
+            repeated_from = math.inf
+            for index, event in reversed(list(enumerate(events))):
+                is_undone = any(is_abandoned(event, rollback) for rollback in rollbacks)
+                is_repeated = event["round"] >= repeated_from
+                events[index] = {**event, "is_abandoned": is_undone or is_repeated}
+                repeated_from = min(repeated_from, event["round"])
+        return dict(found)
+
+    def incidents(self) -> list[Event]:
+        """Return the lost sites, rejected updates, rollbacks and changes, oldest first."""
+        return sorted(self.of(*INCIDENTS), key=lambda event: event["at_s"])
+
+    def line(self, event: Event) -> str:
+        """Return an event in words, after its local time."""
+        fields = {key: value for key, value in event.items() if key not in ("kind", "at_s")}
+        text = printable(event_line(event["kind"], fields, name=self._name))
+        return f"{datetime.fromtimestamp(event['at_s']):%Y-%m-%d %H:%M:%S}  {text}"
+
+    def _name(self, peer_id: int) -> str:
+        syncer = peer_id - self._start["workers"]
+        return f"syncer {syncer}" if 0 <= syncer < self._start["syncers"] else f"worker {peer_id}"
+
+    def record(self) -> Record:
+        """Return the run without its abandoned rounds, for the table and the loss over time."""
+        sites = self.of("boundary")
+        starts = (event["at_s"] - sum(event[key] for key in _TIMES) for event in sites)
+        began_s = min(starts, default=self.events[-1]["at_s"])
+        rounds, measures = (
+            [event for event in self.series.get((kind, None), ()) if not event["is_abandoned"]]
+            for kind in ("round", "measure")
+        )
+        events = [*rounds, *measures, *self.of("lost", "joined", "entry", "warning")]
+        if not self.is_thinned:  # a timeline needs every round
+            events += [{**event, "kind": "activity"} for event in sites]
+        timed = [
+            {
+                **{key: value for key, value in event.items() if key not in ("at_s", "generation")},
+                "time_s": max(0.0, event["at_s"] - began_s),
+            }
+            for event in sorted(events, key=lambda event: event["at_s"])
+        ]
+        start, last = self._start, rounds[-1] if rounds else {}
+        settings = dict(flat(start["configuration"]))
+        row = {
+            "label": self.label,
+            "method": settings.get("method.name"),
+            "world": "cluster",
+            "workers": start["workers"],
+            "rounds": start["rounds"],
+            "rounds_done": last.get("round", 0),
+            "last_train_loss": last.get("train_loss"),
+            "eval_loss": measures[-1]["eval_loss"] if measures else None,
+            "utilization": last.get("utilization"),
+            "goodput": (self.status or last).get("goodput"),
+            "time_s": last.get("at_s", began_s) - began_s,
+            "samples": last.get("samples_total", 0),
+            "bytes_sent": last.get("bytes_sent_total", 0) / start["workers"],
+            "failure": self._failure(),
+        }
+        pairs = pairs_of_status(self.status) if self.status else ()
+        return Record(self.label, self.path, row, settings, self._state(row), timed, pairs)
+
+    def _failure(self) -> str | None:
+        """Return what has spoilt the run, unless it has gone back since."""
+        verdicts = self.of("spoilt", "rollback")
+        return verdicts[-1].get("message") if verdicts else None
+
+    def _state(self, row: Mapping[str, Any]) -> str:
+        if row["failure"]:
+            return f"failed: {row['failure']}"
+        if self.phase == "stopped":
+            return f"stopped after round {row['rounds_done']}"
+        return "finished" if self.phase == "ended" else (self.status or {}).get("note") or "running"

@@ -1,0 +1,139 @@
+"""The figures of a run's history: each site's values over the rounds, with marks for incidents."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from gossamer.report.figures import Plot, empty_figure
+from gossamer.report.history import RunHistory
+from gossamer.report.plots import INK, Columns, Look, looks
+from gossamer.report.records import Event
+
+if TYPE_CHECKING:
+    from bokeh.models import ColumnDataSource
+    from bokeh.plotting import figure as Figure
+
+_HELD_OUT = "Held-out loss"
+_FIGURES = {  # title: the kind of event, and its field
+    "Training loss": ("boundary", "loss"),
+    _HELD_OUT: ("measure", "eval_loss"),
+    "Size of the update (L2)": ("boundary", "update_norm"),
+    "Learning rate": ("boundary", "learning_rate"),
+    "Tokens (or samples) a second": ("boundary", "tokens_per_s"),
+    "Waits in each round (s)": ("boundary", "blocked_s"),
+    "Goodput so far": ("boundary", "goodput"),
+    "Disagreement of the replicas' weights (L2)": ("disagreement", "l2"),
+    "Disagreement of the replicas' predictions (JS)": ("disagreement", "js"),
+}
+_FROM_ZERO = ("learning_rate", "tokens_per_s", "blocked_s", "goodput")
+_LOGARITHMIC_FROM = 30.0  # highest over lowest value: a spike would flatten the rest
+_MARKS = {
+    "lost": ("site lost", Look("#d4566a", (4, 3))),
+    "update_rejected": ("update rejected", Look("#c9a227", (4, 3))),
+    "updates_jumped": ("all updates jumped", Look("#c9a227", (1, 3))),
+    "diverged": ("diverged", Look("#d4566a", (1, 3))),
+    "rollback": ("rollback", Look("#a06bd6", (8, 3))),
+    "settings_changed": ("settings changed", Look(INK, (2, 5))),
+    "ended_early": ("ended early", Look(INK, (8, 3))),
+}
+_ABANDONED = "abandoned "  # before a curve's name: the source of its abandoned rounds
+_DOTS_MAX = 60
+
+
+def history_plots(history: RunHistory, name: str) -> dict[str, Plot]:
+    """Return a plot of each figure that the run has, by title."""
+    marks: dict[str, Columns] = {}
+    for kind, (label, _) in _MARKS.items():
+        if events := history.of(kind):
+            rounds = [max(0, event.get("to_round", event.get("round") or 0)) for event in events]
+            marks[label] = {"round": rounds, "text": [history.line(event) for event in events]}
+    series = sorted(history.series.items(), key=lambda item: item[0][1] or 0)
+    plots = {}
+    for title, (kind, key) in _FIGURES.items():
+        curves = {
+            "all sites" if worker is None else f"worker {worker}": [
+                event for event in events if event.get(key) is not None
+            ]
+            for (own_kind, worker), events in series
+            if own_kind == kind
+        }
+        if any(curves.values()):
+            is_own = title == _HELD_OUT and any(event["replica"] for event in curves["all sites"])
+            shown = f"{title} of the sites' own replicas" if is_own else title
+            plots[shown] = _plot(f"{name}-{key}", shown, key, curves, marks)
+    return plots
+
+
+def _columns(name: str, events: Sequence[Event], key: str) -> dict[str, Columns]:
+    """Return the sources of a curve: the rounds that count, and a segment to each abandoned one."""
+
+    def column(events: Sequence[Event], field: str) -> Any:
+        return np.array([event[field] for event in events], dtype=np.float64)
+
+    kept = [event for event in events if not event["is_abandoned"]]
+    steps = [pair for pair in pairwise([*events[:1], *events]) if pair[1]["is_abandoned"]]
+    starts = [early if early["round"] < late["round"] else late for early, late in steps]
+    ends = [late for _, late in steps]
+    columns: dict[str, Columns] = {
+        name: {"round": column(kept, "round"), "value": column(kept, key)}
+    }
+    if steps:
+        columns[_ABANDONED + name] = {
+            "x": column(starts, "round"),
+            "y": column(starts, key),
+            "round": column(ends, "round"),
+            "value": column(ends, key),
+        }
+    return columns
+
+
+def _plot(
+    name: str,
+    title: str,
+    key: str,
+    curves: Mapping[str, Sequence[Event]],
+    marks: Mapping[str, Columns],
+) -> Plot:
+    columns = dict(marks)
+    for label, events in curves.items():
+        columns |= _columns(label, events, key)
+    values = [event[key] for events in curves.values() for event in events]
+    is_logarithmic = key not in _FROM_ZERO and 0 < _LOGARITHMIC_FROM * min(values) < max(values)
+    has_dots = len(values) <= _DOTS_MAX * len(curves)
+    legend = dict(zip(curves, looks(), strict=False))
+    legend |= {label: look for label, look in _MARKS.values() if label in marks}
+
+    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
+        from bokeh.core.property.vectorization import value
+        from bokeh.models import HoverTool
+
+        plot = empty_figure(x_axis_label="round", y_axis_type="log" if is_logarithmic else "linear")
+        plot.xaxis.formatter.use_scientific = False
+        if key in _FROM_ZERO:
+            plot.y_range.update(start=0)
+        lines: list[Any] = []
+        spans: list[Any] = []
+        for label, look in legend.items():
+            own: dict[str, Any] = {"line_color": look.colour, "name": label, "line_width": 1.5}
+            own["source"] = sources[label]
+            dashes: Any = list(look.dashes)
+            if label in marks:
+                spans.append(plot.vspan(x="round", line_dash=value(dashes), **own))
+                continue
+            lines.append(plot.line("round", "value", line_dash=dashes, **own))
+            if has_dots:
+                plot.scatter("round", "value", size=3, fill_color=look.colour, **own)
+            if _ABANDONED + label in sources:
+                own["source"] = sources[_ABANDONED + label]
+                plot.segment("x", "y", "round", "value", line_alpha=0.3, **own)
+        tooltips = [("", "$name"), ("round", "@round{0}"), ("", "@value")]
+        plot.add_tools(HoverTool(renderers=lines, tooltips=tooltips, visible=False))
+        plot.add_tools(HoverTool(renderers=spans, tooltips=[("", "@text")], visible=False))
+        return plot
+
+    about = f"{title} against rounds" + "; logarithmic" * is_logarithmic + "; with dots" * has_dots
+    return Plot(name, columns, draw, about, legend, height=300)
