@@ -78,10 +78,10 @@ def unplayed(recipe: Recipe) -> str | None:
 def unmeasured(recipe: Recipe) -> str | None:
     """Return a note if processes are started one by one, and nobody evaluates; or None."""
     measure = recipe.measure
-    if not (measure.samples or measure.workers or measure.every or recipe.run.track):
+    if not (measure.samples or measure.workers or measure.every):
         return None
     return (
-        "this run is not evaluated: [measure] and run.track need `gossamer launch`, which has the "
+        "this run is not evaluated: [measure] needs `gossamer launch`, which has the "
         "checkpoints of all workers in one folder"
     )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossamer.cluster.coordinator.history import History
-from gossamer.cluster.coordinator.store import Store, address_file, check_store_version, is_store
+from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
@@ -105,7 +105,7 @@ def stored_history(path: Path) -> RunHistory | None:
                 events, saved = _shown_events(store), store.load()
         except CheckpointError as error:
             raise CheckpointError(str(error).replace(str(copy), str(path))) from None
-    phase = "running" if address_file(path).exists() else "stopped"
+    phase = "running" if is_in_use(path) else "stopped"
     if saved is not None and saved["membership"].get("phase") == "ended":
         phase = "ended"
     return RunHistory(events, path.parent, phase) if events else None

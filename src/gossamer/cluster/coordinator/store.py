@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import sqlite3
 import zlib
 from collections.abc import Iterable, Iterator
@@ -54,6 +55,16 @@ def address_file(store: Path) -> Path:
 def is_store(path: Path) -> bool:
     """Return whether a file is a coordinator's store, of any version."""
     return _header(path)[1] == APPLICATION_ID
+
+
+def is_in_use(path: Path) -> bool:
+    """Return whether another process holds a store; a killed one leaves its address behind."""
+    with path.open("rb") as file:
+        try:
+            os.lockf(file.fileno(), os.F_TEST, 0)
+        except OSError as error:
+            return isinstance(error, BlockingIOError | PermissionError)
+    return False
 
 
 def check_store_version(path: Path) -> None:
