@@ -40,6 +40,7 @@ jobs:
         run: >
           uv pip install --editable '.[dev]'
           --resolution ${{ matrix.dependencies == 'lowest' && 'lowest-direct' || 'highest' }}
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
 
   macos:

@@ -55,6 +55,7 @@ from gossamer.commands.help import (
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.experiments.pool import share_cores
+from gossamer.utils.debug_log import start_debug_log
 from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.urls import scrubbed
 
@@ -165,6 +166,7 @@ def parser() -> Callable[..., Any]:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code; typed failures become lines on stderr."""
     try:
+        start_debug_log()
         given = arguments if arguments is None else list(arguments)
         code = parser()(args=given, prog_name=gossamer_command(), standalone_mode=False)
         sys.stdout.flush()

@@ -7,6 +7,7 @@ with what it knows. It keeps no state, so it can be killed and started again at 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
@@ -14,11 +15,14 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import is_wildcard, split_address
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import new_server, stop_server
+from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.relay.protocol import FRAME_BYTES
 from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService, relay_connections
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.membership.protocol import Roster
 from gossamer.membership.spec import NEWCOMERS_MAX
+
+_log = logging.getLogger(__name__)
 
 
 async def serve_relay(
@@ -72,6 +76,7 @@ async def serve_relay(
         stack.push_async_callback(stop_server, server, 1.0)
         stack.callback(relay.close)
         on_start(advertise or address)
+        notes = ExpiryNotes()
         while not roster.has_ended:
             try:
                 roster = await client.announce(advertise or address)
@@ -79,4 +84,6 @@ async def serve_relay(
                 if not relay.is_used:
                     raise
             relay.shut_out_revoked()
+            for message in notes.due(credentials.ends):
+                _log.warning("%s", message)
             await asyncio.sleep(min(0.5, keepalive_s / 4))

@@ -8,6 +8,7 @@ from gossamer.codec.registry import codec_of
 from gossamer.codec.sharded import decode_sharded, encode_sharded
 from gossamer.codec.sparse import TopKCodec
 from gossamer.sharding import ShardedTensor, gathered
+from gossamer.utils.profiling import profiled
 
 PLAIN = "none"
 """The name for no codec: payloads are the vectors themselves, in their own dtype."""
@@ -24,6 +25,7 @@ def is_sparse(name: str) -> bool:
     return name != PLAIN and isinstance(codec_of(name), TopKCodec)
 
 
+@profiled("encode")
 def encoded(values: Tensor, name: str) -> Tensor:
     """Return the payload of `values`; `values` themselves where there is no codec."""
     if name == PLAIN:
@@ -33,6 +35,7 @@ def encoded(values: Tensor, name: str) -> Tensor:
     return codec_of(name).encode(values)
 
 
+@profiled("decode")
 def decode_into(payload: Tensor, name: str, out: Tensor) -> None:
     """Write the values of a codec's payload to `out`; either may be sharded."""
     if isinstance(out, ShardedTensor):

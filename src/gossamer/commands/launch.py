@@ -18,7 +18,7 @@ from gossamer.commands.options import (
     print_files,
     print_json,
 )
-from gossamer.commands.processes import require_cluster_extra
+from gossamer.commands.processes import MetricsOption, require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
@@ -108,6 +108,7 @@ def launch(
     on: OnOption = None,
     gpus: GpusOption = None,
     cpus: CpusOption = None,
+    metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -131,6 +132,9 @@ def launch(
         gossamer launch --method diloco:inner_steps=50 --workers 2 --rounds 20 -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
+    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
+
+    check_metrics_address(metrics)
     if resume is not None and out is not None:
         raise ConfigError("--resume continues the run in its own folder; leave out --out")
     program = context.meta[PROGRAM]
@@ -154,18 +158,26 @@ def launch(
             "gpus": gpus,
             "cpus": cpus,
         }
-        _launch_program(asked, changes, out, resume, json=json)
+        _launch_program(asked, changes, out, resume, json=json, metrics=metrics)
         return
     if cpus is not None:
         raise ConfigError(f"--cpus is for a program; for a recipe add --set run.threads={cpus}")
     asked_of_train = {"workers": workers, "rounds": rounds}
     changes += [f"train.{key}={n}" for key, n in asked_of_train.items() if n is not None]
     where: On = on or "local"
-    _launch_recipe(_plan(recipe, changes, out, resume, where), where, gpus, json=json)
+    _launch_recipe(
+        _plan(recipe, changes, out, resume, where), where, gpus, json=json, metrics=metrics
+    )
 
 
 def _launch_program(
-    asked: dict[str, Any], changes: list[str], out: Path | None, resume: Path | None, *, json: bool
+    asked: dict[str, Any],
+    changes: list[str],
+    out: Path | None,
+    resume: Path | None,
+    *,
+    json: bool,
+    metrics: str | None,
 ) -> None:
     from gossamer.launch import program_session
     from gossamer.report.cluster_view import worker_table
@@ -176,7 +188,7 @@ def _launch_program(
         plan = program_session.stopped_run(resume, given, changes)
     else:
         plan = program_session.new_run(given, changes, out)
-    summary = program_session.run_program(plan)
+    summary = program_session.run_program(plan, metrics)
     if json:
         print_json(summary)
     else:
@@ -197,7 +209,9 @@ def _plan(
     )
 
 
-def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) -> None:
+def _launch_recipe(
+    plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None
+) -> None:
     from gossamer.measure.overshoot import overshoot_warning
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
@@ -206,7 +220,7 @@ def _launch_recipe(plan: LaunchPlan, on: On, gpus: int | None, *, json: bool) ->
         print_note(note)
     if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
         print_note("this run ignores cluster.listen: on Ray each process takes a free port")
-    summary = _run(plan, on, gpus)
+    summary = _run(plan, on, gpus, metrics)
     if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity()):
         print_note(f"warning: {warning}")
     row = row_of(plan.folder)
@@ -289,7 +303,7 @@ def _as_launched(recipe: Recipe) -> Recipe:
     return recipe.model_copy(update={"run": run})
 
 
-def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
+def _run(plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None) -> dict[str, Any]:
     """Run a launch plan. Errors get notes: where the files are, and how to continue."""
     import torch
 
@@ -324,6 +338,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None) -> dict[str, Any]:
             folder.path,
             resources_of(on, needs, recipe.cluster, folder.path),
             lambda resources, view: RecipeSession(plan, resources, view),
+            metrics,
         )
     except ConfigError:
         if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):

@@ -28,8 +28,9 @@ from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
+from gossamer.utils.debug_log import PrintableFormatter
 from gossamer.utils.files import refuse_url
-from gossamer.utils.shell import gossamer_command, needs_extra, print_note, printable
+from gossamer.utils.shell import gossamer_command, needs_extra, print_note
 from gossamer.utils.signals import signals_call
 
 if TYPE_CHECKING:
@@ -79,6 +80,14 @@ ProxyOption = Annotated[
         metavar="URL",
         help="HTTP proxy for what this machine cannot dial itself: http://HOST:PORT, or "
         "http://USER:PASSWORD@HOST:PORT.",
+    ),
+]
+
+MetricsOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT",
+        help="Serve Prometheus metrics at this address, without authentication; default: off.",
     ),
 ]
 
@@ -132,6 +141,7 @@ def coordinator(
     workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
     rounds: Annotated[int | None, typer.Option(help="With --method: number of rounds.")] = None,
     begin_again: BeginAgainOption = False,
+    metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -151,11 +161,13 @@ def coordinator(
     """
     log_with_times()
     require_cluster_extra()
+    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.net.certs import describe_peer
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.deployment import coordinator_of, credentials_of
 
+    check_metrics_address(metrics)
     allow_many_sockets()
     loaded, configuration = _coordinated(recipe, method, workers, rounds, changes or [])
     settings = coordinator_of(
@@ -179,7 +191,7 @@ def coordinator(
     async def work() -> Any:
         stop = asyncio.Event()
         with signals_call(stop.set):
-            return await serving(stop=stop)
+            return await serving(stop=stop, metrics=metrics)
 
     status = asyncio.run(work())
     if json:
@@ -504,15 +516,8 @@ def print_event(
 def log_with_times() -> None:
     """Begin logged lines with the time, as events do: a run may take weeks."""
     handler = logging.StreamHandler()
-    handler.setFormatter(_PrintableFormatter("%(asctime)s %(message)s", LOG_TIME))
+    handler.setFormatter(PrintableFormatter("%(asctime)s %(message)s", LOG_TIME))
     logging.basicConfig(handlers=[handler])
-
-
-class _PrintableFormatter(logging.Formatter):
-    """A formatter that escapes the control characters of paths and names."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return printable(super().format(record), keep="\n\t")
 
 
 # ---------------------------------------------------------------------------------------- helpers

@@ -155,7 +155,7 @@ def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
     write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
 
 
-def run_program(plan: ProgramPlan) -> dict[str, Any]:
+def run_program(plan: ProgramPlan, metrics: str | None = None) -> dict[str, Any]:
     """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
     asked = plan.asked
     folder = plan.folder
@@ -172,6 +172,7 @@ def run_program(plan: ProgramPlan) -> dict[str, Any]:
                 folder,
             ),
             lambda resources, view: ProgramSession(plan, resources, view),
+            metrics,
         )
     except ConfigError:
         if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):

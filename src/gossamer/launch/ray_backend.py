@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from gossamer.errors import ConfigError
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess
+from gossamer.utils.debug_log import LOG_VARIABLE
 from gossamer.utils.shell import needs_extra
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
@@ -31,9 +33,12 @@ class Host:
     Args:
         program: what it starts.
         address: where the process listens; None: at the node's own address.
+        log_level: the launcher's, which a node's environment lacks.
     """
 
-    def __init__(self, program: Program, address: str | None) -> None:
+    def __init__(self, program: Program, address: str | None, log_level: str = "") -> None:
+        if log_level:
+            os.environ[LOG_VARIABLE] = log_level
         self._program = program
         self._address = address
         self._events: list[tuple[str, dict[str, Any]]] = []
@@ -137,7 +142,7 @@ class RayStarter:
             num_gpus=self._needs[worker].get("GPU", 0),
             scheduling_strategy=host,
         )(Host)
-        actor = kind.remote(self._programs(worker), self._address)
+        actor = kind.remote(self._programs(worker), self._address, os.getenv(LOG_VARIABLE, ""))
         return _RayProcess(
             self._ray,
             actor,

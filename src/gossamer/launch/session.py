@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer
@@ -103,7 +104,7 @@ class Session(ABC):
 
     # ------------------------------------------------------------------------------------ the run
 
-    async def run(self) -> dict[str, Any]:
+    async def run(self, metrics: str | None = None) -> dict[str, Any]:
         """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
         credentials = credentials_of(self._resources.certificates, "coordinator")
         self._coordinator = Coordinator(
@@ -120,7 +121,8 @@ class Session(ABC):
                 emit=self._on_worker_event,
             )
             with signals_call(self._stop.set):
-                await self._supervise()
+                async with serving_metrics(self._coordinator, metrics, self._stop, self._view.say):
+                    await self._supervise()
         finally:
             await self._coordinator.close(0.2)
         if self._is_stopped and len(self._finished) < len(self._workers):
@@ -263,10 +265,11 @@ def follow(
     folder: Path,
     resources: AbstractContextManager[Resources],
     session_of: Callable[[Resources, ClusterView], Session],
+    metrics: str | None = None,
 ) -> dict[str, Any]:
     """Run a session with its files in `folder`, and return its summary.
 
-    Errors get notes: where the files are, and how to continue.
+    Errors get notes: where the files are, and how to continue. `metrics` is as in `serve`.
     """
 
     def resume_advice(words: str) -> str:
@@ -276,7 +279,7 @@ def follow(
         return f"{words}: {gossamer_command('launch', '--resume', folder)}"
 
     async def work(entered: Resources, view: ClusterView) -> dict[str, Any]:
-        return await session_of(entered, view).run()  # created inside its event loop
+        return await session_of(entered, view).run(metrics)  # created inside its event loop
 
     try:
         with resources as entered, ClusterView(title) as view:

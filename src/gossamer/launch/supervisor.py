@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol
 from gossamer.errors import ConfigError
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
+from gossamer.utils.debug_log import is_debug_line
 
 PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
 HEALTHY_S = 600.0  # a process that has run so long has all restarts again
@@ -283,7 +284,8 @@ class Child:
         with self._program.log.open("rb") as file:
             file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
             text = file.read().decode(errors="replace").strip()
-        return _torchrun_cause(text) or (text.splitlines() or [""])[-1]
+        lines = [line for line in text.splitlines() if not is_debug_line(line)]
+        return _torchrun_cause(text) or (lines or [""])[-1]
 
 
 def _torchrun_cause(output: str) -> str | None:

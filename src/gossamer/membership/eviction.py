@@ -110,6 +110,12 @@ def cut_from(records: Sequence[MemberRecord], joiner: MemberRecord) -> list[int]
     return [end for end in ends if records[end].phase == "running"]
 
 
+def link_advice(ends: Iterable[MemberRecord]) -> str:
+    """Return what to do about broken links between these processes."""
+    expiry = next((record.expiry for record in ends if record.expiry), None)
+    return expiry or "look at firewalls, routes and --advertise"
+
+
 def _broken_links(records: Iterable[MemberRecord]) -> dict[Link, float]:
     """Return the links that one end has reported as broken, with the time of the first report."""
     links: dict[Link, float] = {}
@@ -134,7 +140,7 @@ def _cut_off(
     """Return the worker with the most broken links, then the one with the highest index.
 
     Only links between workers that repeat an average of the same round count, and with `among`
-    only those between these.
+    only those between these. Workers whose certificates have expired go first.
     """
     candidates = records if among is None else among
     stuck = {r.worker: r for r in candidates if r.phase == "running" and r.repeats}
@@ -145,7 +151,8 @@ def _cut_off(
     }
     if all(now_s - since_s < patience_s for since_s in links.values()):
         return None
-    worst = max(stuck, key=lambda worker: (len(_ends(links, worker)), worker))
+    expired = [worker for worker in stuck if stuck[worker].expiry and _ends(links, worker)]
+    worst = max(expired or stuck, key=lambda worker: (len(_ends(links, worker)), worker))
     return _of_links(records, worst, _ends(links, worst))
 
 
@@ -174,8 +181,8 @@ def _of_links(records: Sequence[MemberRecord], worst: int, ends: list[int]) -> E
     return Eviction(
         worst,
         "link",
-        f"it ({records[worst].address}) and {peers} cannot reach each other: look at firewalls, "
-        f"routes and --advertise",
+        f"it ({records[worst].address}) and {peers} cannot reach each other: "
+        f"{link_advice(records[end] for end in (worst, *ends))}",
     )
 
 

@@ -378,6 +378,7 @@ class Accepted(Message):
     revision: Counter
     earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
+    expiry: Text = ""  # names the expired certificates of processes that take part
 
 
 class ReassignRequest(FromProcess):

@@ -90,6 +90,7 @@ class MemberRecord:
     # the time at which it began to.
     in_vain_s: dict[int, tuple[float, float, float]] = field(default_factory=dict)
     blame: Blame | None = None
+    expiry: str = ""  # names the expired certificate that keeps it from connecting
     mixing: Mixing | None = None  # as it reported when it finished
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
     pairs: tuple[PairRate, ...] = ()  # see `Standing`

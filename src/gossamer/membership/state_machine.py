@@ -38,6 +38,7 @@ from gossamer.membership.eviction import (
     cut_from,
     is_irreplaceable,
     is_missed,
+    link_advice,
     note_waits,
     of_overdue,
 )
@@ -642,7 +643,7 @@ class Membership:
             self._spoil(
                 self.seats[min(mixing.keys() & group)],
                 f"workers {names} have not mixed with the others from round {since} on, and the "
-                f"models have drifted apart: look at firewalls, routes and --advertise",
+                f"models have drifted apart: {link_advice(finished)}",
             )
 
     def _turn_away(self) -> None:

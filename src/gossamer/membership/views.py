@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from gossamer.membership.eviction import cut_from
+from gossamer.membership.eviction import cut_from, link_advice
 from gossamer.membership.pair_selection import most_telling
 from gossamer.membership.protocol import PAIRS_SHOWN, Event, LogState, Status, View, WorkerStatus
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
@@ -87,7 +87,7 @@ def note_of(membership: Membership) -> str:
         if membership.phase == "running" and (peers := cut_from(records, record)):
             return (
                 f"worker {record.worker} waits until it and {_names(peers, plan)} can reach each "
-                f"other: look at firewalls, routes and --advertise"
+                f"other: {link_advice([record, *(records[peer] for peer in peers)])}"
             )
     if membership.phase == "running" and queue:
         waits = f"{_names(queue, plan)} {'waits' if len(queue) == 1 else 'wait'}"

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from gossamer.utils.profiling import profiled
 
+
+@profiled("outer_step")
 def delayed_nesterov_step_(
     point: Tensor,
     velocity: Tensor,

@@ -9,9 +9,11 @@ from torch import Tensor
 
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import blocks_of
+from gossamer.utils.profiling import profiled
 from gossamer.utils.tensors import as_one_call
 
 
+@profiled("outer_step")
 @as_one_call
 def nesterov_step_(
     point: Tensor,

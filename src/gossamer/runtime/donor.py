@@ -87,6 +87,7 @@ class Donor:
                         self._start(entry, self._decline(entry, reason))
                 continue  # look again for joiners assigned meanwhile
             for entry in due:
+                _log.info("sending the state of round %d to worker %d", entry.round, entry.worker)
                 self._start(entry, self._donate(ctx, entry, donation))
         self._passed = state.rounds_completed
         self.on_view(newest())

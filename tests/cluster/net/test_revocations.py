@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -22,8 +23,8 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
-from gossamer.errors import ConfigError, LinkFailed
-from harnesses.coordinators import Worker, running
+from gossamer.errors import ConfigError, LinkFailed, OutOfSync
+from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.programs import make_job, warm_up
 from harnesses.transports import connected
 
@@ -257,3 +258,32 @@ async def test_connections_that_fail_with_an_expired_certificate_name_it(
     async with connected(Limits(keepalive=1.0), certs=made, grace_s=0.0) as (_, over):
         with pytest.raises(LinkFailed, match="worker-1 expired on"):
             await over.send(0, Tag("mix1", 0), torch.ones(3)).delivered()
+
+
+async def test_a_peers_expiry_is_named_to_the_sound_worker_which_stays(
+    made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for path in made.glob("worker-0*"):
+        path.unlink()
+    monkeypatch.setattr(certs, "VALID_FOR", timedelta(days=40))
+    certs.issue(made, 2, extend=True)
+    own, clock = Credentials.load(made, "coordinator"), ManualClock()
+    async with running(tmp_path, own, clock, workers=2) as (it, address):
+        fleet = [Worker(address, Credentials.load(made, f"worker-{i}")) for i in range(2)]
+        for worker in fleet:
+            await worker.join()
+        await fleet[1].sees(lambda view: view.phase == "running")
+        monkeypatch.setattr(expiry, "utc_now", lambda: datetime.now(UTC) + timedelta(days=41))
+        await until(lambda: "worker-0 expired" in warnings_of(it))
+        assert "worker-0 expired" in it.status().note
+        while not it.membership.losses:
+            for index, worker in enumerate(fleet):
+                with suppress(OutOfSync):
+                    await worker.report(0, 0, unreached=(1 - index,), repeats=True)
+            assert it.membership.losses or "worker-0 expired" in fleet[1].client.answer.expiry
+            await clock.advance(1.5)
+        (loss,) = it.membership.losses
+        assert (loss.worker, loss.cause) == (0, "link")
+        assert "worker-0 expired" in loss.reason and "firewall" not in loss.reason
+        for worker in fleet:
+            await worker.die()

@@ -471,6 +471,7 @@ class Client:
             try:
                 return await self._call(method, request, kind)
             except _Away as away:
+                _log.debug("retrying %s at %s: %s", method, self.address, away)
                 # A coordinator ends soon after its run, so its verdict is asked for often.
                 failures = 2 if _code(away) == UNDECIDED else failures + 1
                 if away.refusal is None or _code(away) in ("run", FORGOTTEN):

@@ -69,6 +69,15 @@ class Gate:
         own = {name: self._ends[name]} if name in self._ends else {}
         return expired({**self._own_ends, **own})
 
+    def forget(self, name: str) -> None:
+        """Forget the certificate of a process that is gone."""
+        self._ends.pop(name, None)
+
+    @property
+    def ends(self) -> dict[str, datetime]:
+        """Return the expiry time of each known certificate, by holder."""
+        return {**self._own_ends, **self._ends}
+
     def warnings(self) -> list[str]:
         """Return the warnings of expiry that are due."""
-        return self._notes.due({**self._own_ends, **self._ends})
+        return self._notes.due(self.ends)

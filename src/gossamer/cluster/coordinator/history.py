@@ -99,6 +99,20 @@ class History:
         rows = [row for (kind, _), row in self._newest.items() if kind in INCIDENTS]
         return sorted(rows, key=lambda row: row["at_s"])
 
+    def last_rounds(self, most: int) -> list[Row]:
+        """Return the newest "round" events, oldest first, without those that were undone."""
+        rollback = self._newest.get(("rollback", _NOBODY))
+        rows: list[Row] = []
+        for (document,) in self._store.query(
+            "SELECT document FROM history WHERE run = ? AND kind = 'round' "
+            "ORDER BY generation DESC, round DESC LIMIT ?",
+            *(self._run_id, most),
+        ):
+            row = json.loads(document)
+            if not is_abandoned(row, rollback) and (not rows or row["round"] < rows[-1]["round"]):
+                rows.append(row)
+        return rows[::-1]
+
     def page(self, after: int) -> HistoryPage:
         """Return the shown events after an earlier page's `last`, as many as fit into a message."""
         documents, room = [], MAX_MESSAGE_BYTES // 4  # escapes may triple a text

@@ -83,6 +83,7 @@ class Relaying:
         until_s = asyncio.get_running_loop().time() - CONNECT_KEEPALIVES * self._plan.keepalive_s
         for relay in [relay for relay, at_s in self._heard_at.items() if at_s < until_s]:
             del self._heard_at[relay]
+            self._gate.forget(relay.holder)
             self._warn(f"the relay at {relay.address} is gone; this coordinator relays meanwhile")
         self.relay.name_others(tuple(self._heard_at))
         self.relay.shut_out_revoked()

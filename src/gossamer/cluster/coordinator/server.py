@@ -17,6 +17,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from typing import Any, TypeVar
 
 import grpc
@@ -37,6 +38,7 @@ from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.store import Store, address_file
@@ -51,6 +53,7 @@ from gossamer.cluster.net.certs import (
     protected_address,
 )
 from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
+from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
@@ -90,6 +93,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, note_of, status_of, view_of
+from gossamer.utils.shell import print_note
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
@@ -143,6 +147,7 @@ class Coordinator:
         self._stored: tuple[int, int, bool] | None = None  # revision, newest round, history
         self._view = b""
         self._note = ""
+        self._expiry = ""  # see `Accepted`
         self._newest_events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=KEPT_EVENTS)
         self._reservations = Reservations(
             self._plan, lambda: self.membership.seats, self._clock.now
@@ -295,6 +300,9 @@ class Coordinator:
         status = status_of(self.membership, now, events)
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
         status = status.model_copy(update=self._of_history())
+        if self._expiry not in status.note:  # its warning soon leaves the newest events
+            note = "; ".join(filter(None, (status.note, self._expiry)))
+            status = status.model_copy(update={"note": note})
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         return status.model_copy(update={**kept, "advice": self.advice})
 
@@ -402,6 +410,14 @@ class Coordinator:
 
     # ------------------------------------------------------------------------------- certificates
 
+    def certificate_ends(self) -> dict[str, datetime]:
+        """Return the expiry time of each certificate in use, by holder."""
+        gone = {self._name_of(r.worker) for r in self.membership.seats if not r.alive}
+        return {name: end for name, end in self._gate.ends.items() if name not in gone}
+
+    def _name_of(self, peer_id: int) -> str:
+        return peer_name(peer_id, self._plan.num_workers, self._plan.num_syncers)
+
     async def _watch_certificates(self) -> None:
         """Apply the revocations in the folder of certificates, and warn of expiry, for ever."""
         trouble = ""
@@ -413,6 +429,9 @@ class Coordinator:
                 if str(error) != trouble:
                     self._warn(f"{error}; earlier revocations still hold")
                 trouble = str(error)
+            self._expiry = expired(self.certificate_ends()) or ""
+            for record in self.membership.seats:
+                record.expiry = self._gate.expiry_of(self._name_of(record.worker)) or ""
             for message in self._gate.warnings():
                 self._warn(message)
             await asyncio.sleep(CERTIFICATES_EVERY_S)
@@ -449,8 +468,8 @@ class Coordinator:
     def _with_expiry(self, kind: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         """Return an event; for a loss by failed connections, with the expiry that explains it."""
         if kind == "lost" and fields["cause"] in ("link", "silent", "hang", "out_of_sync"):
-            name = peer_name(fields["worker"], self._plan.num_workers, self._plan.num_syncers)
-            if cause := self._gate.expiry_of(name):
+            cause = self._gate.expiry_of(self._name_of(fields["worker"])) or self._expiry
+            if cause and cause not in fields["reason"]:
                 return kind, {**fields, "reason": f"{fields['reason']}; {cause}"}
         return kind, fields
 
@@ -487,6 +506,7 @@ class Coordinator:
                 reply = await handle(read(data, kind), context)
                 self._commit()
             except EventRefused as error:
+                _log.debug("refused a %s: %s", kind.__name__, error)
                 return encode(refusal(error, context))
             except CheckpointError as error:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
@@ -588,7 +608,12 @@ class Coordinator:
             self._commit()
             self._emit("ended_early", decided)
         earlier = self.membership.accounts.before(request.worker)
-        return Accepted(revision=self.membership.revision, earlier=earlier, advice=self.advice)
+        return Accepted(
+            revision=self.membership.revision,
+            earlier=earlier,
+            advice=self.advice,
+            expiry=self._expiry,
+        )
 
     async def _sketch(self, request: Sketch, context: Any) -> Accepted:
         self._certified(context, request.worker)
@@ -645,6 +670,8 @@ class Coordinator:
             text = "a relay needs the certificate that `gossamer certs --relay` makes"
             raise EventRefused("identity", text, permanent=True)
         check_form(request.address)
+        if (caller := caller_of(context)) is not None:
+            self._gate.note(caller)
         relay = Server.of_caller(request.address, context)
         return self._relaying.announce(relay, has_ended=self.ended.is_set())
 
@@ -692,6 +719,7 @@ async def serve(
     listener: Listener | None = None,
     on_start: Callable[[str], None] | None = None,
     linger_s: float = 2.0,
+    metrics: str | None = None,
 ) -> Status:
     """Coordinate one run until it has ended, or `stop` is set.
 
@@ -700,6 +728,7 @@ async def serve(
         stop: ends it early; the store keeps the run.
         on_start: called with the address that it listens at.
         linger_s: how long it still answers after the run has ended.
+        metrics: HOST:PORT at which to serve Prometheus metrics.
 
     Returns the last status. Raises `ConfigError` or `CheckpointError`.
     """
@@ -712,13 +741,14 @@ async def serve(
         waits = [asyncio.ensure_future(event.wait()) for event in (coordinator.ended, stop)]
         assert coordinator.failed is not None
         try:
-            await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
-            if coordinator.failed.done():
-                coordinator.failed.result()
-            if coordinator.ended.is_set():
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(linger_s):
-                        await stop.wait()
+            async with serving_metrics(coordinator, metrics, stop, print_note):
+                await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
+                if coordinator.failed.done():
+                    coordinator.failed.result()
+                if coordinator.ended.is_set():
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(linger_s):
+                            await stop.wait()
         finally:
             for wait in waits:
                 wait.cancel()

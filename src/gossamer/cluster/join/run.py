@@ -72,6 +72,7 @@ from gossamer.methods.base import Method
 from gossamer.training.devices import own_stream
 from gossamer.training.settings import Training
 from gossamer.utils import grpc_environment
+from gossamer.utils.debug_log import start_debug_log
 from gossamer.utils.units import parse_duration
 
 if TYPE_CHECKING:
@@ -201,6 +202,7 @@ def join(
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
     and for a scheduler without its optimizer.
     """
+    start_debug_log()
     _check_method(method)
     check_evaluate(evaluate)
     if method.makes_own_steps:

@@ -440,6 +440,7 @@ class Process(Participant):
 
     async def _entry(self) -> Entry:
         self._entered = entry = await super()._entry()
+        _log.info("%s %d is admitted: %s", self.role, self.index, entry)
         if self._checkpoints is not None and entry.start != "over":
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
         if self._runs_home is not None and entry.start == "seed":
@@ -531,6 +532,7 @@ class Process(Participant):
 
     async def _on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Handle an eviction, which the coordinator may report many times."""
+        _log.info("%s %d is evicted: %s", self.role, self.index, error)
         self.on_evicted(error, incarnation)
         await asyncio.sleep(self._report_every_s)
 
@@ -589,12 +591,16 @@ class Process(Participant):
                 self._rates.emit_if_due(asyncio.get_running_loop().time())
 
     async def _warn_of_expiry(self) -> None:
-        """Warn when this process's certificate or the authority's is about to expire."""
+        """Warn before this process's certificate or the authority's expires, and after a peer's."""
         notes = ExpiryNotes()
         credentials = self._link.credentials
+        said = {""}
         while True:
-            for message in notes.due({} if credentials is None else credentials.ends):
-                self._warn(message)
+            own = notes.due({} if credentials is None else credentials.ends)
+            for message in (*own, self._client.answer.expiry):
+                if message not in said:
+                    said.add(message)
+                    self._warn(message)
             await asyncio.sleep(self._report_every_s)
 
     async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:

@@ -291,7 +291,10 @@ class WorkerProcess(Process, Worker):
             "run has ended, stop it"
         )
         for warning in self._newly_cut_off(self._transport.unreached):
-            self._warn(warning + ("" if self._client.connected else alone))
+            cause = self._client.answer.expiry
+            self._warn(
+                warning + (cause and f"; {cause}") + ("" if self._client.connected else alone)
+            )
 
     def _end_method(self) -> None:
         self._end_training()

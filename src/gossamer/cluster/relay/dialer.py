@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import uuid
 from collections.abc import Callable
@@ -35,6 +36,8 @@ from gossamer.cluster.relay.protocol import (
     request_of,
 )
 
+_log = logging.getLogger(__name__)
+
 BY_RELAY = "; by the relay at "  # in an error, between the direct path's failure and the relay's
 _NEAR_KEEPALIVES = 1.5  # in which a path without a relay must open; dropped packets cost so much
 
@@ -61,6 +64,9 @@ class Path(NamedTuple):
 
     kind: Literal["direct", "server", "callback", "relay"]
     relay: Server | None = None
+
+    def __str__(self) -> str:
+        return self.kind if self.relay is None else f"{self.kind} via {self.relay.address}"
 
 
 DIRECT = Path("direct")
@@ -156,6 +162,7 @@ class Dialer:
                 if (error := await trial) is None:
                     if self.paths.get(target) != path:
                         self.paths[target] = path
+                        _log.info("%s at %s: path %s", target.port.owner, target.port.address, path)
                         self._on_path(target, path)
                     return path
                 errors.append(error)
@@ -185,7 +192,9 @@ class Dialer:
             else:
                 await (await self._open_by(path, target, keepalives)).close()
         except NoPath as error:
+            _log.debug("path %s to %s fails: %s", path, target.port.owner, error)
             return error
+        _log.debug("path %s to %s works", path, target.port.owner)
         return None
 
     @cached_property

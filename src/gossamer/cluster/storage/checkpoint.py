@@ -65,6 +65,7 @@ from gossamer.utils.checkpoint_folders import (
     sweep,
     written_atomically,
 )
+from gossamer.utils.profiling import profiled
 from gossamer.utils.run_files import ROUND_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -275,6 +276,7 @@ class Checkpoints:
             for folder in sweep(self.root, self.stem):
                 self._warn(f"{folder} has no state.json; this checkpoint is removed")
 
+    @profiled("checkpoint_write")
     def write(self, snapshot: Snapshot) -> Path:
         """Write a checkpoint, complete or not at all, and remove old ones.
 
@@ -301,10 +303,12 @@ class Checkpoints:
             raise OSError(f"cannot write checkpoint {folder}: {error}") from None
         self._documents[number] = document
         self._written[number] = checksums
+        _log.debug("wrote %s", folder)
         kept = self.numbers()[-self.kept :]
         for old in complete(self.root, self.stem):
             if old not in kept:
                 remove(self._folder(old))
+                _log.debug("removed %s", self._folder(old))
                 self._documents.pop(old, None)
                 self._written.pop(old, None)
         return folder

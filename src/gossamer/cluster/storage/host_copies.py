@@ -14,6 +14,7 @@ from gossamer.runtime.memory import free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
+from gossamer.utils.profiling import profiled
 
 _PIECE_VALUES = 1 << 24  # copied at a time, so that copying has heartbeats
 
@@ -52,6 +53,7 @@ class HostCopies:
                     return room
         return None
 
+    @profiled("checkpoint_copy")
     def of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies of the tensors, which are overwritten by the next call."""
         distinct = _distinct(tensors)
@@ -131,6 +133,7 @@ def _new_shard(group: ShardGroup, like: LocalShard) -> LocalShard:
 
 
 @on_ranks
+@profiled("checkpoint_copy")
 def _copy_shards(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
     for source, target in pairs:
         _copy(source.local.detach(), target.local)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -28,6 +30,8 @@ from gossamer.cluster.transport.pieces import DataPort, Manifest
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import ID_BYTES, Advice, Header, Reason, Refused, new_payload
 from gossamer.sharding import Placement
+
+_log = logging.getLogger(__name__)
 
 _RETRY_S = 600.0  # after which a data port that was out of reach is offered again
 
@@ -111,7 +115,12 @@ class DataPath:
     def lends(self, header: Header, route: Route) -> bool:
         """Return whether a message's payload is to be lent, and not sent in chunks."""
         now = asyncio.get_running_loop().time()
-        if not self._is_large(header, route.lending.factor(now)) or now < route.chunks_until:
+        factor = math.inf if now < route.chunks_until else route.lending.factor(now)
+        if factor != route.logged_factor:
+            route.logged_factor = factor
+            most = factor * self.ends.limits.chunked_max
+            _log.debug("%s gets up to %.0f bytes in chunks, and fetches more", route.name, most)
+        if not self._is_large(header, factor):
             return False
         try:
             self._open_port()
@@ -150,6 +159,7 @@ class DataPath:
     def fall_back(self, route: Route, why: str) -> None:
         """Send a peer's payloads in chunks for a while, as it cannot fetch them."""
         route.chunks_until = asyncio.get_running_loop().time() + _RETRY_S
+        _log.info("%s cannot fetch, and gets chunks for %g s: %s", route.name, _RETRY_S, why)
         self._warn_once(self._fallback_warning(route, why))
 
     def _fallback_warning(self, route: Route, why: str) -> str:

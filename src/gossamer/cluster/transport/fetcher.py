@@ -9,6 +9,7 @@ to the queue's front. Idle connections close; what was measured of their path is
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import ssl
 import threading
@@ -36,6 +37,8 @@ from gossamer.cluster.transport.pieces import (
     block_bytes,
 )
 from gossamer.cluster.transport.wire import ID_BYTES, Reason, Refused, are_finite
+
+_log = logging.getLogger(__name__)
 
 _PORTS_MAX = 4096  # at a time, as each takes a thread
 _FURTHER_MAX = 128  # connections beyond the first to each port, which the ports share evenly
@@ -394,6 +397,10 @@ class _Pool:
             own_bytes = moved_bytes - self._measured_bytes
             other_bytes = all_bytes - self._measured_all_bytes - own_bytes
             self._growth.note_moved(own_bytes, now - self._measured_at, other_bytes)
+        if count != self._growth.count:
+            _log.debug(
+                "pool for %s had %d connections: %s", self._peer, count, self._growth.state()
+            )
         is_steady = count == self._growth.count and 0 < len(takers) == len(self._lanes)
         self._is_full = is_steady and all(lane.pieces for lane in takers)
         self._measured_at = now
@@ -414,6 +421,7 @@ class _Pool:
             try:
                 self._use_connection(lane)
             except OSError as error:
+                _log.debug("a connection to %s has ended: %r", self._port.address, error)
                 if not self._take_back(lane, error):
                     return
                 self._closed.wait(_BACKOFF_S * self._failures)

@@ -9,6 +9,7 @@ keepalive.) The time in which a path to the peer is sought, or its relay is away
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Coroutine
 
@@ -28,6 +29,8 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.throughput import Throughput
 from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
+
+_log = logging.getLogger(__name__)
 
 FRAME_BYTES_MAX = CHUNK_BYTES_MAX + HEADER_BYTES_MAX
 EAGER_BYTES_MAX = 4 << 20
@@ -74,6 +77,7 @@ class Route:
         self.eager_bytes = EAGER_BYTES_MAX
         self.chunks_until = 0.0
         self.lending = Lending()
+        self.logged_factor: float | None = None  # of `lending`, so that only changes are logged
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
         self._connects_until = 0.0  # the control connection, for the first time
@@ -109,6 +113,8 @@ class Route:
             if control:
                 connect_s = CONNECT_KEEPALIVES * self._limits.keepalive
                 self._connects_until = asyncio.get_running_loop().time() + connect_s
+            kind, way = "control" if control else "payload", "tunnel" if detour else "direct"
+            _log.debug("%s channel to %s at %s: %s", kind, self.name, self.address, way)
             self._channels[control] = open_channel(
                 detour or self.address,
                 host_name(self.name, self.edition),

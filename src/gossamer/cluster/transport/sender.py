@@ -7,6 +7,7 @@ progress.
 from __future__ import annotations
 
 import asyncio
+import logging
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -36,6 +37,8 @@ from gossamer.cluster.transport.wire import (
 )
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
 from gossamer.utils.tensors import raw_bytes
+
+_log = logging.getLogger(__name__)
 
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"
@@ -218,6 +221,7 @@ class Sending:
             async with self._route.slots[self._control]:
                 await self._deliver()
         except CommError as error:
+            _log.debug("%s to %s has failed: %s", self.header.tag, self._route.name, error)
             if not self._done.done():
                 self._done.set_exception(error)
         else:
@@ -258,6 +262,7 @@ class Sending:
                             f"worker {self._route.worker} is not whom our certificates expect, or "
                             f"does not trust ours: {self._route.why_unreached() or trouble}"
                         ) from None
+                _log.debug("retrying %s to %s: %s", self.header.tag, self._route.name, trouble)
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _BACKOFF_MAX_S)
         except asyncio.CancelledError:

@@ -1,0 +1,60 @@
+# Alert rules for `--metrics`; see docs/how-to/watch-a-run.md.
+groups:
+  - name: gossamer
+    rules:
+      # Until a round has been timed, it is taken to last an hour.
+      # The last line is for a coordinator that has vanished during its run.
+      - alert: GossamerNoProgress
+        expr: |
+          (
+            gossamer_round_age_seconds
+              > 300 + 3 * (gossamer_round_duration_seconds or 3600 * gossamer_run_active)
+            and gossamer_run_active == 1
+          )
+          or (up == 0 and on (job, instance) last_over_time(gossamer_run_active[1d]) == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The run completes no rounds, or its coordinator is gone. See `gossamer status`.
+
+      - alert: GossamerSiteLost
+        expr: gossamer_site_lost == 1 and on (job, instance) gossamer_run_active == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }} is lost. `gossamer status` says why."
+
+      - alert: GossamerUpdateRejected
+        expr: |
+          gossamer_site_rejection_age_seconds < 900 and on (job, instance) gossamer_run_active == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "An update of {{ $labels.site }} was rejected. Check its data and hardware."
+
+      # No `for`: the recent loss is already the lowest of three rounds.
+      - alert: GossamerLossRising
+        expr: |
+          gossamer_loss_recent
+            > gossamer_loss_baseline + 0.1 * abs(gossamer_loss_baseline) + 6 * gossamer_loss_noise
+          and gossamer_run_active == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The training loss has risen. Consider `gossamer rollback`.
+
+      - alert: GossamerLowGoodput
+        expr: |
+          delta(gossamer_useful_seconds[3h]) / (delta(gossamer_spent_seconds[3h]) > 0) < 0.5
+          and gossamer_rounds_completed >= 3
+          and gossamer_run_active == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Less than half of the sites' time reaches the model. See `gossamer status`.
+
+      - alert: GossamerCertificateExpiring
+        expr: |
+          gossamer_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          and on (job, instance) gossamer_run_active == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Renew the certificate of {{ $labels.holder }} with `gossamer certs --extend`."

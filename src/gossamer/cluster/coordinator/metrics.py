@@ -1,0 +1,112 @@
+"""A run's Prometheus metrics, computed from the coordinator's state at each scrape."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from itertools import pairwise
+from statistics import median
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from gossamer.cluster.coordinator.history import INCIDENTS, History
+from gossamer.cluster.net.certs import peer_name
+from gossamer.measure.loss_trend import loss_trend
+from gossamer.membership.eviction import cut_from
+from gossamer.membership.state_machine import Membership
+
+_ROUNDS_READ, _ROUNDS_TIMED = 1000, 10
+# The metric and its help, by field of a site's newest round.
+_OF_ROUND = {
+    "round": ("site_rounds_completed", "Rounds that the site has completed."),
+    "loss": ("site_loss", "Mean training loss of the site's newest round."),
+    "tokens_per_s": ("site_tokens_per_second", "Throughput of the site's newest round."),
+    "learning_rate": ("site_learning_rate", "Inner learning rate in the site's newest round."),
+    "update_norm": ("site_update_norm", "L2 norm of the site's newest update."),
+    "goodput": ("site_goodput_ratio", "The site's goodput so far."),
+    "blocked_s": ("site_wait_seconds", "Wait for peers in the site's newest round."),
+}
+
+
+def run_metrics(
+    membership: Membership, history: History, ends: Mapping[str, datetime], started_s: float
+) -> list[Metric]:
+    """Return all metrics. A value that is not known has no sample.
+
+    Args:
+        ends: the expiry time of each certificate in use, by holder.
+        started_s: the Unix time at which this coordinator started.
+    """
+    is_active = membership.phase != "ended" and not membership.is_stopping
+    total = membership.accounts.total()
+    expiry = {name: end.timestamp() for name, end in ends.items()}
+    return [
+        _gauge("run_active", "1 until the run has finished or is stopped.", is_active),
+        _gauge("rounds_planned", "Rounds of the whole run.", membership.plan.num_rounds),
+        _gauge("useful_seconds", "Time of all sites whose work reaches the model.", total.useful_s),
+        _gauge("spent_seconds", "Time of all sites.", total.time_s),
+        _gauges("certificate_expiry_timestamp_seconds", "End of validity.", expiry, "holder"),
+        *_of_rounds(history, started_s),
+        *_of_sites(membership, history),
+    ]
+
+
+def _of_rounds(history: History, started_s: float) -> Iterator[Metric]:
+    rounds = history.last_rounds(_ROUNDS_READ)
+    newest = rounds[-1] if rounds else {}
+    yield _gauge("rounds_completed", "Rounds that all sites have done.", newest.get("round", 0))
+    age_s = time.time() - max([started_s, *(row["at_s"] for row in history.latest().values())])
+    yield _gauge("round_age_seconds", "Time since any site has completed a round.", age_s)
+    pairs = pairwise(rounds[-_ROUNDS_TIMED:])
+    times = [b["at_s"] - a["at_s"] for a, b in pairs if a["generation"] == b["generation"]]
+    usual_s = median(times) if times else None
+    yield _gauge("round_duration_seconds", "Median time of the last rounds.", usual_s)
+    yield _gauge("loss", "Mean training loss of the newest round.", newest.get("train_loss"))
+    held_out = history.latest_held_out() or {}
+    yield _gauge("held_out_loss", "Newest held-out loss.", held_out.get("loss"))
+    if trend := loss_trend([row["train_loss"] for row in rounds if row["train_loss"] is not None]):
+        yield _gauge("loss_recent", "Lowest loss of the last three rounds.", trend.recent)
+        yield _gauge("loss_baseline", "Lowest median loss of ten earlier rounds.", trend.baseline)
+        yield _gauge("loss_noise", "Usual change between rounds at the baseline.", trend.noise)
+
+
+def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
+    plan, records = membership.plan, membership.seats
+
+    def name(peer_id: int | None) -> str:
+        return "" if peer_id is None else peer_name(peer_id, plan.num_workers, plan.num_syncers)
+
+    lost = {
+        name(r.worker): (r.phase == "lost" and r.cause != "drained")
+        or (r.phase == "waiting" and bool(cut_from(records, r)))
+        for r in records
+        if r.incarnation
+    }
+    yield _gauges("site_lost", "1 while a site is dead, evicted or cut off.", lost)
+    present = {r.worker for r in records if r.phase != "lost"}
+    latest = {name(worker): row for worker, row in history.latest().items() if worker in present}
+    for field, (metric, text) in _OF_ROUND.items():
+        yield _gauges(metric, text, {site: row.get(field) for site, row in latest.items()})
+    rejected = [row for row in history.incidents() if row["kind"] == "update_rejected"]
+    ages = {name(row["worker"]): time.time() - row["at_s"] for row in rejected}
+    yield _gauges("site_rejection_age_seconds", "Time since its last rejected update.", ages)
+    counter = CounterMetricFamily("gossamer_incidents", "Incidents.", labels=["kind", "site"])
+    for (kind, worker), count in history.counts().items():
+        if kind in INCIDENTS:
+            counter.add_metric([kind, name(worker)], count)
+    yield counter
+
+
+def _gauge(name: str, text: str, value: float | None) -> Metric:
+    return GaugeMetricFamily(f"gossamer_{name}", text, value)
+
+
+def _gauges(
+    name: str, text: str, values: Mapping[str, float | None], label: str = "site"
+) -> Metric:
+    family = GaugeMetricFamily(f"gossamer_{name}", text, labels=[label])
+    for key, value in values.items():
+        if value is not None:
+            family.add_metric([key], value)
+    return family
