@@ -408,6 +408,7 @@ KINDS: dict[str, type] = {
     "waiting": Notice,
     "spoilt": Notice,
     "memory": Notice,
+    "disk": Notice,
     "device": Notice,
     "started": Started,
     "placed": Started,

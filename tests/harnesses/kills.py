@@ -312,7 +312,9 @@ class Kills:
         names = sorted(path.name for path in root.iterdir() if path.name not in (OWNER, LOCK))
         saved = [name for name in names if name.startswith(kind.stem)]
         partial = [name for name in names if name.startswith(".")]
-        others = [name for name in names if name not in (*saved, *partial, TAPE)]
+        rounds = [name for name in names if name.startswith("round-")]  # a syncer keeps some too
+        assert len(rounds) <= 2 * FOLDERS["worker"].kept, f"{root} keeps {names}"
+        others = [name for name in names if name not in (*saved, *rounds, *partial, TAPE)]
         assert len(saved) <= kind.kept + (not in_order), f"{root} keeps {names}"
         for name in partial:  # what was written or removed when the process was killed
             is_new = (root / name).stat().st_ctime >= self._began_s

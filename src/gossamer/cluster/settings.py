@@ -40,6 +40,12 @@ def known_rate(rate: float | str | None) -> float | None:
     return known
 
 
+def inner_steps_in(configuration: dict[str, Any]) -> int:
+    """Return the steps of a round in a run's configuration."""
+    method = configuration.get("method")
+    return int(method.get("inner_steps", 1)) if isinstance(method, dict) else 1
+
+
 class ClusterSettings(FoundingSettings):
     """`[cluster]`: how a run begins and workers join it; addresses of real processes."""
 

@@ -137,6 +137,10 @@ def launch(
     check_metrics_address(metrics)
     if resume is not None and out is not None:
         raise ConfigError("--resume continues the run in its own folder; leave out --out")
+    if resume is not None:
+        from gossamer.launch.rollback import set_results_aside
+
+        set_results_aside(resume)
     program = context.meta[PROGRAM]
     changes = list(changes or [])
     if restarts is not None:

@@ -13,6 +13,7 @@ import torch
 
 from gossamer.cluster.export import Vectors, read_vectors
 from gossamer.cluster.job import Job
+from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.selection import select_models
 from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.deployment import coordinator_of
@@ -21,6 +22,7 @@ from gossamer.launch.programs import Program, RecipeProgram
 from gossamer.launch.resources import Resources
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
+from gossamer.membership.lineage import restrict, series_of
 from gossamer.membership.protocol import Role, SiteTime
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
@@ -30,6 +32,7 @@ from gossamer.runtime.memory import free_bytes
 from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
+from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.run_files import (
     FINAL,
@@ -378,11 +381,15 @@ def first_round(
         )
         for w, o in enumerate(offers)
     ]
+    run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
+    rollbacks = read_rollbacks([folder, *folder.glob(WORKER_GLOB)], next(iter(run_ids), None))
+    for record in records:
+        record.kept = series_of({n: {} for n in complete(worker_folder(folder, record.worker))})
+        restrict(record, rollbacks)
     check_none_left_behind(
         records, workers, num_rounds, lambda w: f"in {worker_folder(folder, w)}", "move that away"
     )
     rounds = rounds_to_resume_from(records[:workers], num_rounds=num_rounds, in_step=not syncers)
-    run_ids = [offer.run_id for offer in offers if offer.run_id is not None]
     if rounds is None or not run_ids:
         return None
     for index in range(syncers):

@@ -31,7 +31,14 @@ from gossamer.utils.signals import signals_call
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included
 QUIET_STATES = ("starting", "alive", "finished")
-SHOWN_EVENTS = ("leaving", "lost", "busy", "waiting", "warning")  # events of the coordinator
+SHOWN_EVENTS = (
+    "leaving",
+    "lost",
+    "busy",
+    "waiting",
+    "warning",
+    "rollback",
+)  # the coordinator's
 
 _LINES = {
     "started": "is started again ({place})",
@@ -41,6 +48,7 @@ _LINES = {
     "restarts left",
     "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
     "out_of_sync": "joins again: {reason}",
+    "disk": "says: {message}",
     "warning": "warns: {message}",
 }
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import LEAD_ROUNDS, EarlyEnd, Loss, View
+from gossamer.membership.protocol import LEAD_ROUNDS, EarlyEnd, Loss, Rollback, View
 from gossamer.membership.records import MemberRecord, Suspicion, new_records
 from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
@@ -39,8 +39,10 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     """
     is_settling = any(record.settling for record in membership.seats)
     leases = {"leases": [record.lease() for record in membership.seats]} if with_leases else {}
+    rollbacks = [back.model_dump(mode="json") for back in membership.rollbacks]
     return {
         **leases,
+        **({"rollbacks": rollbacks} if rollbacks else {}),
         **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
         "run_id": membership.run_id,
         "history": membership.history,
@@ -86,7 +88,13 @@ def load(
             record.settling = False
         elif record.alive:
             record.suspicion = Suspicion(now_s + plan.keepalive_s)
+    membership.go_back(rollbacks_in(saved), now_s)
     return membership
+
+
+def rollbacks_in(saved: dict[str, Any]) -> tuple[Rollback, ...]:
+    """Return the rollbacks in the JSON that `dump` returned."""
+    return tuple(Rollback.model_validate(back, strict=False) for back in saved.get("rollbacks", ()))
 
 
 def rebuild(
@@ -137,6 +145,7 @@ def rebuild(
         "seats": [record.dump() for record in records],
         "losses": [loss.model_dump(mode="json") for loss in view.losses],
         "leaving": view.leaving,
+        "rollbacks": view.rollbacks,
     }
     membership = load(plan, saved, now_s=now_s)
     membership.set_early_end(view.early_end)

@@ -25,6 +25,7 @@ from pydantic import (
 
 from gossamer.membership.history_fields import SENT
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
+from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.settings import explain
 
 PROTOCOL = 7  # raised with each release that changes a message
@@ -35,6 +36,7 @@ PAIRS_REPORTED = 64  # with their rates, by one process
 PAIRS_SHOWN = 1024  # in a status: all those of 32 processes
 EVENTS_SENT = 256  # for the history, in one message
 EVENT_BYTES_MAX = 1 << 14
+SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
@@ -71,6 +73,54 @@ class Refusal(Message):
     permanent: bool
 
 
+class Series(Message):
+    """Checkpoints of evenly spaced rounds that are otherwise alike."""
+
+    first: Counter
+    count: Annotated[int, Field(ge=1, le=1 << 20)]
+    step: Annotated[int, Field(ge=1, lt=1 << 32)]
+    generation: Counter
+    left_out: tuple[Index, ...] = ()  # workers without which the last average was repeated
+    learners: tuple[Index, ...] = ()  # workers whose checkpoints go with a syncer's, or the run's
+
+    @property
+    def rounds(self) -> range:
+        """Return the completed rounds of each checkpoint."""
+        return range(self.first, self.first + self.count * self.step, self.step)
+
+
+Kept = Annotated[tuple[Series, ...], Field(max_length=SERIES_REPORTED)]
+
+
+class Rollback(Message):
+    """The run's return to the checkpoints that `workers` have of a round; see `lineage`."""
+
+    generation: Counter
+    from_round: Counter
+    to_round: Counter
+    workers: tuple[Index, ...]
+    skip_data: bool
+    skipped_steps: Counter  # by which a recipe's batches are ahead of its steps from now on
+
+    def event(self) -> dict[str, Any]:
+        """Return the fields of its event."""
+        return self.model_dump(exclude={"workers", "skipped_steps"})
+
+
+class RollbackRequest(Message):
+    """A request to stop the run, and to begin it again from a round."""
+
+    to_round: Counter | None  # None: it only asks which are possible
+    skip_data: bool = False
+
+
+class RollbackReply(Message):
+    """The rounds that a run can go back to, and its rollbacks."""
+
+    possible: Kept
+    rollbacks: tuple[Rollback, ...]
+
+
 class JoinRequest(Message):
     """A request to take part in the run."""
 
@@ -83,6 +133,8 @@ class JoinRequest(Message):
     generation: Counter = 0  # of these checkpoints, see `Entry`
     # Pairs of a checkpoint's number and a worker without which its last average was repeated.
     left_out: tuple[tuple[Counter, Index], ...] = ()
+    kept: Kept = ()  # its checkpoints of all generations
+    rollbacks: tuple[Rollback, ...] = ()  # that its folder records
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
     fingerprint: Identity
 
@@ -200,6 +252,13 @@ class View(Message):
     # Names whose certificates were revoked, each with the edition that is valid.
     editions: tuple[tuple[Short, Counter], ...] = ()
     early_end: EarlyEnd | None = None
+    rollbacks: tuple[Rollback, ...] = ()
+    keep_checkpoints: Counter = CHECKPOINTS_KEPT
+    milestone_every: Counter = 0
+
+    def rollbacks_until(self, generation: int) -> tuple[Rollback, ...]:
+        """Return the rollbacks that have led to a generation."""
+        return tuple(back for back in self.rollbacks if back.generation <= generation)
 
     def peer(self, worker: int) -> Peer | None:
         """Return the process with this peer id; None if there has never been one."""
@@ -363,6 +422,8 @@ class Standing(Figures):
 class Report(Standing, FromProcess):
     """A worker's or syncer's regular message."""
 
+    kept: Kept = ()
+
 
 class Sketch(FromProcess):
     """A small sample of a worker's replica at a boundary; see `measure.sketches`."""
@@ -408,6 +469,7 @@ class LeaveRequest(FromProcess):
     failure: Text = ""  # of one that has finished: why its result is spoilt; empty if it is not
     mixing: Mixing = Mixing()  # of a worker that has finished
     effort: Effort | None = None  # as reports lag
+    kept: Kept | None = None  # likewise
 
 
 class DismissRequest(Message):
@@ -562,6 +624,8 @@ KINDS: dict[str, type[Message]] = {
     "leave": LeaveRequest,
     "dismiss": DismissRequest,
     "dismissed": Dismissed,
+    "roll_back": RollbackRequest,
+    "rolled_back": RollbackReply,
     "ask_status": StatusRequest,
     "status": Status,
     "announce": Announcement,

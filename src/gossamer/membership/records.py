@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError
@@ -29,13 +29,13 @@ from gossamer.membership.protocol import (
     Peer,
     Phase,
     Role,
+    Series,
 )
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, RunSpec
 
 ALIVE = ("waiting", "joining", "running")
 SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
 OWN_WORK_PATIENCE_S = 600.0  # without a heartbeat: a file server may stand still for minutes
-CHECKPOINTS_KEPT = 3  # by a worker: all may be a round or two apart, and resume from a common one
 
 
 @dataclass(frozen=True)
@@ -59,6 +59,7 @@ class MemberRecord:
     checkpoint_rounds: tuple[int, ...] = ()
     generation: int = 0  # of these checkpoints
     left_out: tuple[tuple[int, int], ...] = ()  # see `JoinRequest`
+    kept: tuple[Series, ...] = ()  # all its checkpoints, as last reported
     round_started: int = -1
     rounds_completed: int = 0  # of a syncer: 1 once it has saved a state
     never_saved: bool = False  # a syncer that was lost before it had saved its first state
@@ -136,7 +137,9 @@ class MemberRecord:
 
     def dump(self) -> dict[str, Any]:
         """Return the part that is stored, as JSON."""
-        values = {name: value for name, value in asdict(self).items() if name in DURABLE}
+        values = {name: getattr(self, name) for name in DURABLE}
+        if self.kept:
+            values["kept"] = [series.model_dump(mode="json") for series in self.kept]
         entry = None if self.entry is None else self.entry.model_dump(mode="json")
         return {**values, "checkpoint_rounds": list(self.checkpoint_rounds), "entry": entry}
 
@@ -148,6 +151,7 @@ class MemberRecord:
             **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),
+            "kept": tuple(Series.model_validate(s, strict=False) for s in saved.get("kept", ())),
             "entry": None if entry is None else Entry(**entry),
         }
         record = cls(**values, last_progress_s=now_s, last_report_s=now_s)
@@ -351,6 +355,7 @@ class Offer(NamedTuple):
             return cls()
         newest = max(label["generation"] for label in labels.values())
         numbers = tuple(sorted(n for n, label in labels.items() if label["generation"] == newest))
+        numbers = numbers[-1024:]  # as many as a `JoinRequest` takes
         left_out = tuple((n, worker) for n in numbers for worker in labels[n].get("left_out", ()))
         return cls(labels[numbers[-1]]["run_id"], newest, numbers, left_out)
 

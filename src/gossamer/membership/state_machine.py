@@ -44,6 +44,7 @@ from gossamer.membership.eviction import (
 )
 from gossamer.membership.exchanges import split_of
 from gossamer.membership.goodput import Accounts
+from gossamer.membership.lineage import last_generation, restrict
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import (
     LEAD_ROUNDS,
@@ -57,6 +58,7 @@ from gossamer.membership.protocol import (
     Loss,
     ReassignRequest,
     Report,
+    Rollback,
     RunPhase,
     Start,
     WatchRequest,
@@ -101,6 +103,7 @@ class Membership:
         self.history = history
         self.base = base
         self.generation = 0  # see `Entry`
+        self.rollbacks: tuple[Rollback, ...] = ()
         self.phase: RunPhase = "gathering"
         self.revision = 0
         self.log = MemberLog((), lead=LEAD_ROUNDS)
@@ -173,8 +176,11 @@ class Membership:
                 f"run",
                 permanent=True,
             )
+        if last_generation(request.rollbacks) > last_generation(self.rollbacks):
+            self.go_back(request.rollbacks, now_s)
+        generation = max(self.generation, last_generation(self.rollbacks))
         done = max(request.checkpoint_rounds, default=0) if request.role == "worker" else 0
-        if done > self.plan.num_rounds and request.generation >= self.generation:
+        if done > self.plan.num_rounds and request.generation >= generation:
             raise EventRefused(
                 "configuration",
                 f"this worker has done {done} rounds, and the run has only {self.plan.num_rounds}; "
@@ -198,6 +204,8 @@ class Membership:
             fresh.checkpoint_rounds = request.checkpoint_rounds
             fresh.generation = request.generation
             fresh.left_out = request.left_out
+            fresh.kept = request.kept
+            restrict(fresh, self.rollbacks)
             # A syncer's are no sign of training: it saves its start values before anybody trains.
             self.history = self.history or done > 0
         self.seats[record.worker] = fresh
@@ -259,6 +267,7 @@ class Membership:
             record.last_progress_s = now_s
         record.occupy(report.busy, now_s)
         record.starting = report.starting
+        record.kept = report.kept
         record.trains = report.trains
         record.waiting_for_peer = report.waiting
         record.repeats = report.repeats
@@ -312,6 +321,7 @@ class Membership:
         if not record.alive:
             return
         self._note_effort(record, request.effort, now_s)
+        record.kept = record.kept if request.kept is None else request.kept
         if request.cause == "finished":
             self.accounts.end(record.worker, "finished")
             record.phase = "finished"
@@ -345,6 +355,26 @@ class Membership:
             last = self._planned_rounds if end is None or end.round is None else end.round
             self.plan = replace(self.plan, num_rounds=last)
             self.revision += 1
+
+    def go_back(self, rollbacks: tuple[Rollback, ...], now_s: float) -> None:
+        """Take rollbacks, unless newer ones are known; evict all if the run is from before them."""
+        self.rollbacks = max(self.rollbacks, rollbacks, key=last_generation)
+        if self.generation >= last_generation(self.rollbacks):
+            return
+        reason = f"the run goes back to round {self.rollbacks[-1].to_round}"
+        self.leaving = set()
+        for record in self.seats:
+            if record.alive:
+                self._lose(record, "stopped", reason, now_s)
+            elif record.phase == "finished":
+                record.phase, record.cause, record.reason = "lost", "stopped", reason
+                record.entry = None
+            record.rounds_completed = 0
+            restrict(record, self.rollbacks)
+        self.phase = "gathering"
+        self.history = True
+        self._gathering_since_s = None
+        self.revision += 1
 
     def heard_until(self, time_s: float) -> None:
         """Note a contact with any worker at `time_s`: the coordinator was not cut off then."""
@@ -703,6 +733,8 @@ class Membership:
             self.history = self.history or max(rounds.values()) > 0
             founders = [record for record in workers if record.worker in rounds]
             self.generation = 1 + max(self.generation, *(record.generation for record in workers))
+            if self.rollbacks and self.generation == last_generation(self.rollbacks) + 1:
+                self._events.append(("rollback", self.rollbacks[-1].event()))
         members = tuple(rounds)
         round_index = min(rounds.values())
         if not self.plan.num_syncers:  # which keep what was merged

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from gossamer.membership.eviction import cut_from, link_advice
+from gossamer.membership.lineage import last_generation
 from gossamer.membership.pair_selection import most_telling
 from gossamer.membership.protocol import PAIRS_SHOWN, Event, LogState, Status, View, WorkerStatus
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
@@ -66,6 +67,13 @@ def note_of(membership: Membership) -> str:
         ready = [s for s in records if s.phase == "waiting" and s.attached]
         workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round
         if membership.history and workers and not any(s.checkpoint_rounds for s in workers):
+            if membership.generation < last_generation(membership.rollbacks):
+                last = membership.rollbacks[-1]
+                return (
+                    f"the run goes back to round {last.to_round}, and no worker that is here has "
+                    f"that checkpoint: start {_names(list(last.workers), plan)}, or choose another "
+                    f"round with `gossamer rollback`"
+                )
             return (
                 f"the run has been trained before{_until(membership.log.newest_started)}, and none "
                 f"of {_names([s.worker for s in workers], plan)} has a checkpoint of it: start one "
@@ -148,6 +156,9 @@ def view_of(membership: Membership) -> View:
         losses=tuple(membership.losses),
         early_end=membership.early_end,
         leaving=tuple(sorted(membership.leaving)),
+        rollbacks=membership.rollbacks,
+        keep_checkpoints=membership.plan.founding.keep_checkpoints,
+        milestone_every=membership.plan.founding.milestone_every,
     )
 
 

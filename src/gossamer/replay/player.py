@@ -277,6 +277,7 @@ class Player:
         method = self._job.method
         about = self.part.about
         replica = self.replica
+        replica.skipped_steps = about.get("skipped_steps", 0)
         if not self.is_worker:
             state = method.init_syncer(replica, self._job.training.workers)
             if about["start"] == "checkpoint":

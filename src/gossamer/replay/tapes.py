@@ -51,6 +51,7 @@ class _Part(BaseModel, strict=True):
     beside: bool
     at_us: Counter
     merge: Counter = 0
+    skipped_steps: Counter = 0
     moments_of: Counter | None = None
 
 

@@ -74,6 +74,9 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{who} save before round {index}, and end, as the run was stopped"
         case "leaving", {"round": index}:
             return f"{who} saves before round {index}, and ends"
+        case "rollback", {"from_round": reached, "to_round": index, **rest}:
+            skips = ", and skips the data in between" if rest.get("skip_data") else ""
+            return f"the run goes back from round {reached} to round {index}{skips}"
         case "merged" | "stopped", {"bytes_sent": num_bytes, **rest}:
             did = f"merge {rest['merge']} done" if kind == "merged" else kind
             return f"{did}: {format_bytes(num_bytes)} sent"

@@ -22,7 +22,10 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
+from gossamer.membership.lineage import series_of
+from gossamer.membership.protocol import Series
+from gossamer.membership.records import Offer
+from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
@@ -102,6 +105,10 @@ class Disk:
     def offer(self, run_id: str) -> Offer:
         """Return the checkpoints that the worker can resume from."""
         return Offer.of({r: {"run_id": run_id, **vars(own)} for r, own in self._saved.items()})
+
+    def kept(self) -> tuple[Series, ...]:
+        """Return the checkpoints of all generations."""
+        return series_of({completed: vars(own) for completed, own in self._saved.items()})
 
     def load(self, round_index: int, replica: Replica, kind: type[MethodState]) -> MethodState:
         """Restore the replica, drop later checkpoints, and return the method's state."""

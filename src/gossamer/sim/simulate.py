@@ -17,8 +17,7 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
-from gossamer.membership.records import CHECKPOINTS_KEPT
-from gossamer.membership.settings import FoundingSettings
+from gossamer.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
 from gossamer.migrations.defaults import with_former_defaults

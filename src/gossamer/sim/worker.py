@@ -147,6 +147,7 @@ class SimWorker(Worker):
             checkpoint_rounds=offer.numbers,
             generation=offer.generation,
             left_out=offer.left_out,
+            kept=self._disk.kept(),
             configuration="{}",
             fingerprint="0" * 32,
         )

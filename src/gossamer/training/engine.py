@@ -381,7 +381,7 @@ class Engine:
 
     def _load(self, replica: Replica) -> Batch:
         """Seed the generators for the replica's next step, and return its batch."""
-        step = replica.steps_completed
+        step = replica.steps_completed + replica.skipped_steps
         self.generators.seed(derive_seed(self.seed, "step", replica.worker, step))
         batch = self.task.train_batch(replica.worker, step)
         return moved(shrunk(batch, *self._share_of(replica)), self.device)

@@ -53,6 +53,7 @@ class Replica:
         kept: tensors of a user's model that are in none of the vectors and have changed, by name;
             they are saved and given to joiners, and not averaged.
         kept_numel_max: values of the largest tensor that may come to be in `kept`.
+        skipped_steps: a task's batches that rollbacks have left out.
     """
 
     worker: int
@@ -72,6 +73,7 @@ class Replica:
     frozen: tuple[slice, ...] = ()
     kept: dict[str, Tensor] = field(default_factory=dict)
     kept_numel_max: int = 0
+    skipped_steps: int = 0
 
     def __setattr__(self, name: str, value: object) -> None:
         if name == "parameters" and vars(self).get(name, value) is not value:

@@ -54,7 +54,11 @@ from gossamer.membership.protocol import (
     ReserveRequest,
     RestoreRequest,
     Role,
+    Rollback,
+    RollbackReply,
+    RollbackRequest,
     Roster,
+    Series,
     Sketch,
     Standing,
     Status,
@@ -144,6 +148,7 @@ class Client:
         self._gives_up_s = gives_up_s
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
+        self.kept: Callable[[], tuple[Series, ...]] = tuple  # returns its process's checkpoints
         self._joined: JoinRequest | None = None
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
@@ -196,6 +201,7 @@ class Client:
         checkpoint_rounds: Sequence[int] = (),
         generation: int = 0,
         left_out: Sequence[tuple[int, int]] = (),
+        rollbacks: tuple[Rollback, ...] = (),
         patience_s: float = 120.0,
     ) -> JoinReply:
         """Join the run; wait for the coordinator if it cannot be reached.
@@ -206,7 +212,7 @@ class Client:
             worker: the index wanted; None: the one in the certificate, or any that is free.
             run_id: the run that the local state belongs to; None without one.
             checkpoint_rounds: rounds completed in each checkpoint that is there.
-            generation, left_out: of these checkpoints, see `JoinRequest`.
+            generation, left_out, rollbacks: of these checkpoints, see `JoinRequest`.
             patience_s: how long to wait for a peer id that is taken.
 
         Raises `JoinRefused`, `ConfigError` if no connection is possible, and `RunFailed` if the
@@ -221,6 +227,8 @@ class Client:
             checkpoint_rounds=tuple(checkpoint_rounds),
             generation=generation,
             left_out=tuple(left_out),
+            kept=self.kept(),
+            rollbacks=rollbacks,
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
         )
@@ -310,7 +318,7 @@ class Client:
         if not self._follows.is_set():
             return False
         try:
-            report = Report(**self._identity(), **dict(standing))
+            report = Report(**self._identity(), **dict(standing), kept=self.kept())
             self.answer = await self._call("Report", report, Accepted)
         except _Away as error:
             if _code(error) != FORGOTTEN:  # `watch` restores the run
@@ -385,6 +393,7 @@ class Client:
             failure=failure,
             mixing=mixing or Mixing(),
             effort=effort,
+            kept=self.kept(),
         )
         try:
             await self.send_events(_LAST_EVENTS_S)  # first, as the coordinator ends with its run
@@ -410,6 +419,10 @@ class Client:
         """
         request = DismissRequest(worker=worker)
         return (await self._call_with_retries("Dismiss", request, Dismissed, idle=True)).round
+
+    async def roll_back(self, request: RollbackRequest) -> RollbackReply:
+        """Ask for a rollback, or for the rounds that are possible. Raises as `join` does."""
+        return await self._call_with_retries("RollBack", request, RollbackReply, idle=True)
 
     async def status(self) -> Status:
         """Return the status of the run. Raises as `join` does."""

@@ -57,7 +57,7 @@ from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
-from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
@@ -82,6 +82,8 @@ from gossamer.membership.protocol import (
     Reserved,
     ReserveRequest,
     RestoreRequest,
+    RollbackReply,
+    RollbackRequest,
     Roster,
     Sketch,
     Status,
@@ -90,6 +92,7 @@ from gossamer.membership.protocol import (
     WatchRequest,
     encode,
 )
+from gossamer.membership.rollback import decide
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, note_of, status_of, view_of
@@ -137,6 +140,8 @@ class Coordinator:
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
             self._listed_at_start = self._gate.listed()
             self.membership = self._resume(saved)
+            if saved is not None and saved["membership"]["run_id"] == self.membership.run_id:
+                self.membership.go_back(stored.rollbacks_in(saved["membership"]), self._clock.now())
             self._trackers = TrackerFeed(settings, self.membership.run_id)
             self._open_history()
         except (ConfigError, CheckpointError):
@@ -487,6 +492,7 @@ class Coordinator:
             "Reassign": (ReassignRequest, self._reassign),
             "Leave": (LeaveRequest, self._leave),
             "Dismiss": (DismissRequest, self._drain),
+            "RollBack": (RollbackRequest, self._roll_back),
             "Status": (StatusRequest, self._status),
             "Announce": (Announcement, self._announce),
         }
@@ -591,6 +597,8 @@ class Coordinator:
         """Replace the present run by one that was lost here, as it was at revision `known`."""
         if membership.run_id != self.membership.run_id:
             self._own_ranges.clear()
+        else:  # the worker may have been away during a rollback
+            membership.go_back(self.membership.rollbacks, self._clock.now())
         former = self.membership.revision
         self.membership = membership
         self._open_history()
@@ -661,6 +669,14 @@ class Coordinator:
         first = drain(self.membership, request.worker)
         self._emit("leaving", {"worker": request.worker, "round": first})
         return Dismissed(round=first)
+
+    async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
+        """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
+        reply = decide(self.membership, request, inner_steps_in(self.settings.configuration))
+        if request.to_round is not None:
+            await self._drain(DismissRequest(worker=None), context)
+            self.membership.rollbacks = reply.rollbacks
+        return reply
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:
         return self.status()

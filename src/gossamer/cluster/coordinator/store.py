@@ -47,6 +47,10 @@ COMMIT;
 """
 
 
+class StoreInUse(ConfigError):
+    """Raised for a store that another process holds."""
+
+
 def address_file(store: Path) -> Path:
     """Return the file next to a store that holds its coordinator's address while that runs."""
     return Path(f"{store}{ADDRESS_SUFFIX}")
@@ -122,7 +126,7 @@ class Store:
         except sqlite3.DatabaseError as error:
             self._db.close()
             if "locked" in str(error):
-                raise ConfigError(
+                raise StoreInUse(
                     f"{path} is in use by another coordinator; stop it, or name another file (on a "
                     f"local disk, if this file system has no locks)"
                 ) from None

@@ -23,6 +23,7 @@ from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
@@ -88,6 +89,7 @@ class Process(Participant):
     _runs_home: Path | None = None  # where that is, as its user gave it: with "{run}"
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
     _checkpoints: Checkpoints | None = None  # in that folder
+    _keeper: Keeper | None = None  # of those that a rollback can go to
     _tape: Tape | None = None  # in that folder
     _entered: Entry  # the coordinator's newest decision on how it gets its state
     progress: ProcessProgress
@@ -385,6 +387,11 @@ class Process(Participant):
         self._copies = None if own.url is None else UrlCopy(own, stem=stem, warn=self._warn)
         return own.folder
 
+    def _keep(self, checkpoints: Checkpoints) -> None:
+        """Keep these checkpoints by the run's rules, and report them."""
+        self._keeper = Keeper(checkpoints, self._copies, self._emit)
+        self._client.kept = self._keeper.kept
+
     async def _leave_folder(self) -> None:
         if self._copies is not None:
             await self._copies.settle()
@@ -416,9 +423,14 @@ class Process(Participant):
     def apply(self, view: View) -> None:
         self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
         super().apply(view)
+        if self._keeper is not None:
+            self._keeper.follow(self._newest_view())
+            with suppress(OSError):  # it is tried again before anything depends on it
+                self._keeper.record(self._newest_view())
 
     async def _join(self) -> None:
         offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
+        keeper = self._keeper
         reply = await self._client.join(
             address=self._link.advertise or self._address,
             configuration=self.job.configuration,
@@ -428,6 +440,7 @@ class Process(Participant):
             checkpoint_rounds=offer.numbers,
             generation=offer.generation,
             left_out=offer.left_out,
+            rollbacks=() if keeper is None else keeper.known_rollbacks(offer.run_id or self.run_id),
         )
         for warning in reply.warnings:
             self._events("warning", {"message": warning})
@@ -443,6 +456,11 @@ class Process(Participant):
         _log.info("%s %d is admitted: %s", self.role, self.index, entry)
         if self._checkpoints is not None and entry.start != "over":
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
+            self._checkpoints.generation = entry.generation
+            if self._keeper is not None:
+                enter = partial(self._keeper.enter, self._newest_view(), entry.generation)
+                await self._in_thread("sorting its checkpoints", enter)
+                self._keeper.follow(self._newest_view())
         if self._runs_home is not None and entry.start == "seed":
             option = 'folder="{}"' if self.job.recipe is None else "--out {}"
             chosen = OuterValues._fields if is_auto(self._given_job.method) else ()

@@ -30,10 +30,11 @@ from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
+from gossamer.cluster.storage.syncer_rounds import PASSED, SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.share import SyncerShare
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import ConfigError, OutOfSync, RunFailed
 from gossamer.membership.protocol import Standing, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
@@ -115,9 +116,12 @@ class SyncerProcess(Process):
         name = syncer_folder(Path(), self.index).name
         root = self._use_folder(self._home, name, stem=SyncerCheckpoints.stem)
         self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
+        self._rounds = SyncerRounds(self._checkpoints, self._warn)
+        self._keep(self._rounds)
 
     def _offer(self) -> Offer:
         self._checkpoints.sweep()
+        self._rounds.numbers()  # reads them, for the reports
         return self._checkpoints.offer()
 
     def _works_without_coordinator(self) -> bool:
@@ -184,6 +188,8 @@ class SyncerProcess(Process):
         entry = await self._entry()
         if entry.start == "over":
             return None
+        if entry.start == "checkpoint" and not self._checkpoints.labels():
+            raise OutOfSync("it has no merge of the round that the run went back to")
         self.progress.start_clock()
         state = await self._first_state(needs_values=entry.start != "checkpoint")
         if state is None:
@@ -191,7 +197,7 @@ class SyncerProcess(Process):
         if entry.start == "checkpoint":
             load = partial(self._checkpoints.load, state, self._share)
             state = await self._in_thread("loading a merge", load)
-            self._events("back", {"merge": entry.round})
+            self._events("back", {"merge": max(self._checkpoints.labels())})
         else:
             if entry.start == "learners":
                 state.note_lost()
@@ -236,11 +242,25 @@ class SyncerProcess(Process):
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Save a merge before its result is sent."""
+        await self._keep_rounds()
         number = await self._save(state)
         self.progress.counter += 1
         if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
             self._last_event_s = time.monotonic()
             self._events("merged", {"merge": number, **self.totals()})
+
+    async def _keep_rounds(self) -> None:
+        """Keep the last saved merge for the rounds that learners have completed since."""
+        letters = (self._transport.poll(m, PASSED) for m in self._newest_view().running_workers())
+        last = self.job.training.rounds
+        passed = {
+            letter.src: (letter.step, letter.note[0])
+            for letter in letters
+            if letter is not None and letter.note and letter.step <= last
+        }
+        if passed and self._keeper is not None:
+            await self._in_thread("keeping a merge", self._rounds.note, passed)
+            self._keeper.tell_need(last, beside=self._checkpoints.kept)
 
     def totals(self) -> dict[str, Any]:
         """Return the sums for the summary. Times are 0, as a syncer does not train."""
@@ -258,6 +278,7 @@ class SyncerProcess(Process):
             "syncer": self.index,
             "run_id": self.run_id,
             "method": self.job.method.name,
+            "generation": self._entered.generation,
             "merges": max(self._checkpoints.numbers(), default=0),
             "digest": _digest(state),
             "rates": self._rates.newest,  # it keeps no journal

@@ -26,16 +26,20 @@ from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.syncer_rounds import PASSED
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors
+from gossamer.comm.syncers.letters import NOTHING
+from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Entry,
     LeaveCause,
     ModelSize,
+    Rollback,
     SiteTime,
     Standing,
     Status,
@@ -49,7 +53,7 @@ from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, p
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
-from gossamer.utils.run_files import FINAL, worker_name
+from gossamer.utils.run_files import FINAL, round_name, worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
@@ -74,6 +78,7 @@ class WorkerProcess(Process, Worker):
     _second_signal_note = " (again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
+    _rollbacks: tuple[Rollback, ...] = ()  # that have led to its generation
     _saver: Saver | None = None  # of those checkpoints
     _evaluator: Evaluator  # of the method's present run
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
@@ -180,6 +185,7 @@ class WorkerProcess(Process, Worker):
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
+            self._keep(self._checkpoints)
             self._saver = Saver(
                 self._checkpoints,
                 self.progress,
@@ -221,8 +227,8 @@ class WorkerProcess(Process, Worker):
 
     async def _entry(self) -> Entry:
         entry = await super()._entry()
-        if self._checkpoints is not None:
-            self._checkpoints.generation = entry.generation
+        self._rollbacks = self._newest_view().rollbacks_until(entry.generation)
+        self._replica.skipped_steps = self._rollbacks[-1].skipped_steps if self._rollbacks else 0
         return entry
 
     # ---------------------------------------------------------------------------------- coordinator
@@ -310,7 +316,9 @@ class WorkerProcess(Process, Worker):
         self.progress.starting = True
         assert self._ctx is not None
         self._remove_stale_result(state)
-        with self._taped(self._ctx, moments_of=self._moments_of):
+        with self._taped(
+            self._ctx, moments_of=self._moments_of, skipped_steps=self._replica.skipped_steps
+        ):
             try:
                 await super()._run_method(state)
             finally:
@@ -376,17 +384,25 @@ class WorkerProcess(Process, Worker):
         checkpoints, replica = self._checkpoints, self._replica
 
         def load() -> MethodState:
-            if round_index not in checkpoints.numbers():  # the coordinator's store may be old
+            if self._copies is not None and not checkpoints.verify(round_index):
+                self._copies.fetch(round_name(round_index))
+                checkpoints.damaged()  # it may have replaced one
+            if not checkpoints.verify(round_index):  # the coordinator's store may be old
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
             state = checkpoints.load(round_index, replica, self.job.method.init(replica))
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
             if isinstance(self._engine, StatefulEngine):
-                self._engine.load_user_state(checkpoints.folder_of(round_index))
+                self._engine.load_user_state(self._data_of(round_index))
             return state
 
         if self._saver is not None:
             self._saver.saved_round = round_index
         return await self._in_thread("loading a checkpoint", load)
+
+    def _data_of(self, round_index: int | None) -> Path | None:
+        """Return the checkpoint whose position in the data it takes: a round's, or the newest."""
+        assert self._checkpoints is not None and self._keeper is not None
+        return self._keeper.skipped_to(self._rollbacks) or self._checkpoints.folder_of(round_index)
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
         if self._checkpoints is not None:
@@ -397,7 +413,7 @@ class WorkerProcess(Process, Worker):
                     self._moments_of = checkpoints.load_moments(self._replica)
                 # A process that has trained is further in its data than its checkpoints are.
                 if isinstance(self._engine, StatefulEngine) and not self._engine.steps_here:
-                    self._engine.load_user_state(checkpoints.folder_of())
+                    self._engine.load_user_state(self._data_of(None))
                 return checkpoints.set_aside(after=entry.round)
 
             kept = await self._in_thread("reading its own checkpoints", take_over)
@@ -453,7 +469,11 @@ class WorkerProcess(Process, Worker):
             raise
         every = self.job.checkpoint_every
         is_last = self._is_last(state)
-        if index and (is_last or (every and index % every == 0)):
+        for syncer in ctx.syncers if self._saver is not None else ():
+            self._transport.post(
+                syncer, PASSED, NOTHING, step=index, note=(every,), traffic=CONTROL
+            )
+        if index and (is_last or self._is_due(index)):
             may_overlap = self._is_large and not is_last and index < ctx.num_rounds
             await self._save(state, may_overlap=may_overlap, is_last=is_last)
             if not is_last and self._saver is not None and self._is_last(state):  # a signal came
@@ -461,6 +481,8 @@ class WorkerProcess(Process, Worker):
                 is_last = self._saver.saved_round == index
         progress = self.progress
         self._warn_of_equal_work()
+        if self._keeper is not None:
+            self._keeper.tell_need(ctx.num_rounds, every)
         fields = {
             "round": index,
             "loss": progress.loss,
@@ -505,6 +527,12 @@ class WorkerProcess(Process, Worker):
         """Return the rounds that the run ends with."""
         end = self._newest_view().early_end
         return self.job.training.rounds if end is None or end.round is None else end.round
+
+    def _is_due(self, index: int) -> bool:
+        """Return whether a round is saved: a regular one, a milestone, or that of a rollback."""
+        periods = (self.job.checkpoint_every, self._newest_view().milestone_every)
+        is_first = bool(self._rollbacks) and index == self._rollbacks[-1].to_round
+        return is_first or any(every and index % every == 0 for every in periods)
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""

@@ -1,8 +1,8 @@
 """The checkpoints of one process on its own disk.
 
 A worker's are folders like `round-000012`, with `worker.safetensors` and `state.json`. A folder
-gets its name when both files are complete, and old ones are removed. A syncer saves what it has
-merged, in folders like `merge-000000012`.
+gets its name when both files are complete, and old ones are removed (`Retention`). A syncer saves
+what it has merged, in folders like `merge-000000012`.
 
 Each time that a run restarts from checkpoints begins a new *generation*. Checkpoints are compared
 by generation first and by round second, so that a run never goes back to what a lost worker had
@@ -20,7 +20,9 @@ checkpoints are never offered or loaded.
 from __future__ import annotations
 
 import errno
+import json
 import logging
+import shutil
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -31,6 +33,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
+from gossamer.cluster.storage.abandoned import move_aside
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
@@ -48,7 +51,10 @@ from gossamer.comm.state import (
 )
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
-from gossamer.membership.records import CHECKPOINTS_KEPT, Offer
+from gossamer.membership.lineage import Retention, is_abandoned, last_generation
+from gossamer.membership.protocol import Rollback
+from gossamer.membership.records import Offer
+from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
 from gossamer.runtime.state_transfer import check_model
@@ -56,6 +62,7 @@ from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
+    STATE,
     FolderLock,
     check_versions,
     complete,
@@ -151,15 +158,41 @@ class Checkpoints:
         self.root = root
         self.run_id = run_id
         self._warn = warn
+        self.retention = Retention(self.kept)
         self.generation = 0  # of those that are saved from now on
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
+        self._unverified: set[int] = set()  # whose `state.json` alone was read
         self._lock: FolderLock | None = None
         self._token: str | None = None  # since `take_over`
         self._written: dict[int, dict[str, int]] = {}  # by this process: checksums of their files
 
     def numbers(self) -> tuple[int, ...]:
-        """Return the numbers of the valid checkpoints, ascending; each is verified only once."""
-        return tuple(number for number in self._found() if self._is_valid(number))
+        """Return the numbers of the valid checkpoints, ascending; each is verified only once.
+
+        Of old ones only `state.json` is read, as there may be terabytes of them; see `verify`.
+        """
+        found = self._found()
+        valid: list[int] = []
+        for number in reversed(found):
+            if self._is_valid(number, with_files=len(valid) <= self.kept):
+                valid.append(number)
+        self._documents = {n: own for n, own in dict(self._documents).items() if n in found}
+        return tuple(reversed(valid))
+
+    def verify(self, number: int) -> bool:
+        """Return whether a checkpoint is there, and all its files are whole."""
+        if number in self.numbers() and number in self._unverified:
+            del self._documents[number]
+            self._is_valid(number)
+        return number in self.labels()
+
+    def labels(self) -> dict[int, dict[str, Any]]:
+        """Return the documents of the valid checkpoints as last seen; any thread may call this."""
+        return {n: own for n, own in dict(self._documents).items() if own is not None}
+
+    def size_of(self, number: int) -> int:
+        """Return the bytes of a checkpoint."""
+        return sum(path.stat().st_size for path in self._folder(number).iterdir())
 
     def _found(self) -> dict[int, Path]:
         """Return the complete checkpoints, damaged or not, after checking new ones' versions."""
@@ -175,10 +208,15 @@ class Checkpoints:
             del self._documents[number]
         return found
 
-    def _is_valid(self, number: int) -> bool:
+    def _is_valid(self, number: int, *, with_files: bool = True) -> bool:
         if number not in self._documents:
             try:
-                self._documents[number] = self._document(number)
+                if with_files:
+                    self._unverified.discard(number)
+                    self._documents[number] = self._document(number)
+                else:
+                    self._unverified.add(number)
+                    self._documents[number] = read_sealed(self._folder(number), with_files=False)
             except CheckpointError as error:
                 self._documents[number] = None
                 self._warn(f"{error}; this checkpoint is left out")
@@ -290,7 +328,7 @@ class Checkpoints:
         document = {
             "schema_version": SCHEMA_VERSION,
             "run_id": self.run_id,
-            "generation": self.generation,
+            **self._marks(number),
             **document,
         }
         try:
@@ -304,14 +342,49 @@ class Checkpoints:
         self._documents[number] = document
         self._written[number] = checksums
         _log.debug("wrote %s", folder)
-        kept = self.numbers()[-self.kept :]
+        self._prune()
+        return folder
+
+    def _marks(self, number: int) -> dict[str, Any]:
+        """Return a new checkpoint's generation, and its mark if it is or replaces a milestone."""
+        was_milestone = (self._documents.get(number) or {}).get("milestone")
+        stays = was_milestone or self.retention.is_milestone(number)
+        return {"generation": self.generation, **({"milestone": True} if stays else {})}
+
+    def link(self, number: int, source: Checkpoints, original: int, **changes: Any) -> None:
+        """Make a checkpoint of hard links to one of `source`, with changes to its document."""
+        self._check_owner()
+        source._check_owner()
+        folder = source._folder(original)
+        document = source.labels()[original] | self._marks(number) | changes
+        with written_atomically(self._folder(number)) as temporary:
+            for path in folder.glob("*.safetensors"):
+                try:
+                    (temporary / path.name).hardlink_to(path)
+                except OSError:  # the file system has no hard links
+                    shutil.copyfile(path, temporary / path.name)
+            seal(temporary, document, json.loads((folder / STATE).read_bytes()).get("files", {}))
+        self._documents[number] = document
+
+    def abandon(self, rollbacks: Sequence[Rollback]) -> None:
+        """Move the checkpoints aside that the run has gone back from."""
+        for number in self.numbers():
+            if self._is_abandoned(rollbacks, self.labels()[number]["generation"], number):
+                move_aside(self._folder(number), rollbacks)
+                del self._documents[number]
+
+    def _is_abandoned(self, rollbacks: Sequence[Rollback], generation: int, number: int) -> bool:
+        return is_abandoned(rollbacks, generation, number)
+
+    def _prune(self) -> None:
+        self.numbers()
+        kept = self.retention.kept(self.labels())
         for old in complete(self.root, self.stem):
             if old not in kept:
                 remove(self._folder(old))
                 _log.debug("removed %s", self._folder(old))
                 self._documents.pop(old, None)
                 self._written.pop(old, None)
-        return folder
 
     def _write_parts(
         self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
@@ -493,6 +566,9 @@ class SyncerCheckpoints(Checkpoints):
             }
         self._written.clear()  # merges that were lost are made again, under the same names
         return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
+
+    def _is_abandoned(self, rollbacks: Sequence[Rollback], generation: int, number: int) -> bool:
+        return generation < last_generation(rollbacks)  # `SyncerRounds` has the earlier ones
 
     def forget(self) -> None:
         """Remove all checkpoints, because the run starts over."""

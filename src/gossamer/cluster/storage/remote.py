@@ -15,12 +15,16 @@ import shutil
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS, abandoned_name
 from gossamer.cluster.storage.checkpoint import VERSIONS
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.lineage import Retention, is_abandoned, last_generation
+from gossamer.membership.protocol import Rollback
 from gossamer.utils.checkpoint_folders import (
     STATE,
     appear,
@@ -30,6 +34,8 @@ from gossamer.utils.checkpoint_folders import (
     read_sealed,
     remove,
 )
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.urls import HIDDEN, split_query, without_secrets
 
 WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
@@ -72,8 +78,8 @@ class Home(NamedTuple):
 class UrlCopy:
     """Copies a process's folder to a URL in a separate thread, and fetches checkpoints from there.
 
-    The URL has the two newest checkpoints, whose `state.json` is written last, and the other files
-    of the folder. If a copy fails, `warn` is called, and the next copy tries again. Each copy
+    The URL has the checkpoints of `retention`, whose `state.json` is written last, and the other
+    files of the folder. If a copy fails, `warn` is called, and the next copy tries again. Each copy
     removes what killed ones have left.
 
     Args:
@@ -89,10 +95,15 @@ class UrlCopy:
         self._warn = warn
         self._store = UrlStore(home.url)
         self.url = self._store.shown
+        self.retention = Retention(2)
+        self.labels: dict[int, dict[str, Any]] = {}  # of the URL's checkpoints, as last seen
+        self._milestones: dict[str, bytes] = {}  # their `state.json`, which is read only once
+        self._rollbacks: Sequence[Rollback] = ()  # that the next copy applies
         self._may_have_uploads = True  # unfinished ones, of a killed process or a failed copy
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer-copies")
         self._held = home.folder / ".copying"
         self._next: Future[None] | None = None
+        self._unusable: set[str] = set()  # damaged checkpoints, which are not offered again
         self._withdrawn: tuple[str, ...] = ()
         self._copied: dict[str, tuple[int, int]] = {}  # size and time of each file then
 
@@ -109,6 +120,26 @@ class UrlCopy:
         """Start a copy as `push` does, which also removes these files or folders from the URL."""
         self._withdrawn = tuple(names)
         self.push()
+
+    def abandon(self, rollbacks: Sequence[Rollback]) -> None:
+        """Start a copy as `push` does, which first moves aside what the run has gone back from."""
+        self._rollbacks = rollbacks
+        self.push()
+
+    def _move_abandoned(self, rollbacks: Sequence[Rollback]) -> None:
+        self._put(self._folder / ROLLBACKS, ROLLBACKS)
+        names = self._store.names()
+        moved = [
+            name
+            for name, number in self._numbered(self._checkpoints(names)).items()
+            if is_abandoned(rollbacks, self.labels[number].get("generation", 0), number)
+        ]
+        summary = _label(self._store.read(SUMMARY)) if SUMMARY in names else {}
+        if summary.get("generation", 0) < last_generation(rollbacks):
+            moved += [name for name in RESULTS if name in names]
+        for name in moved:
+            self._forget(name)
+            self._store.move(name, abandoned_name(rollbacks))
 
     async def settle(self) -> None:
         """Wait until all pushed files are copied, or the last copy has failed repeatedly."""
@@ -134,13 +165,23 @@ class UrlCopy:
             )
 
     def _copy(self) -> None:
+        if rollbacks := self._rollbacks:
+            self._move_abandoned(rollbacks)
+            self._rollbacks = ()
         names = self._store.names()
         if self._may_have_uploads:
             self._abort_uploads()
         self._may_have_uploads = True
         local = complete(self._folder, self._stem)
         if local:
-            self._copy_checkpoint(*list(local.items())[-1], names)
+            newest = max(local)
+            self._copy_checkpoint(newest, local[newest], names)
+            for number in sorted(local.keys() - self.labels.keys()):  # passed during a slow copy
+                with suppress(FileNotFoundError):
+                    if _label((local[number] / STATE).read_bytes()).get("milestone"):
+                        self._copy_checkpoint(number, local[number], self._store.names())
+            if newest in self.labels:
+                self._prune(newest)
             remove(self._held)
         for name in self._withdrawn:
             if name in names:
@@ -160,7 +201,7 @@ class UrlCopy:
             )
 
     def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
-        """Upload a checkpoint, and remove all others from the URL except the one before it."""
+        """Upload a checkpoint, and remove incomplete ones from the URL."""
         held = None if self._is_copied(folder / STATE) else self._hold(folder)
         if held is None:
             return  # already copied, or replaced by a newer one, which is copied next
@@ -175,11 +216,15 @@ class UrlCopy:
             self._remove(folder.name)  # its round was repeated
         for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
             self._put(path, f"{folder.name}/{path.name}")
-        others = {other: name for name, other in self._numbered(remote).items()}
-        before = max((other for other in others if other < number), default=None)
-        for other, name in others.items():
-            if other != before:
-                self._remove(name)
+        self.labels = self.labels | {number: _label((held / STATE).read_bytes())}
+
+    def _prune(self, newest: int) -> None:
+        """Remove the checkpoints that are not to be kept, and those of rounds that are repeated."""
+        kept = self.retention.kept({n: label for n, label in self.labels.items() if n <= newest})
+        if self.labels.keys() - kept and self.retention.newest is not None:
+            for name, number in self._numbered(self._store.names()).items():
+                if number not in kept:
+                    self._remove(name)
 
     def _hold(self, folder: Path) -> Path | None:
         """Return links to a checkpoint's files, which may be deleted before they are copied."""
@@ -194,8 +239,15 @@ class UrlCopy:
             shutil.copytree(folder, held)
         return held
 
-    def _remove(self, checkpoint: str) -> None:
+    def _forget(self, checkpoint: str) -> None:
+        number = self._numbered([checkpoint]).get(checkpoint)
+        self.labels = {n: label for n, label in self.labels.items() if n != number}
+        self._milestones.pop(checkpoint, None)
         self._copied = {n: a for n, a in self._copied.items() if n.split("/")[0] != checkpoint}
+
+    def _remove(self, checkpoint: str) -> None:
+        self._forget(checkpoint)
+        self._unusable.discard(checkpoint)
         self._store.remove(f"{checkpoint}/{STATE}")  # incomplete from now on
         self._store.remove(checkpoint)
 
@@ -245,13 +297,28 @@ class UrlCopy:
             )
         self._warn(message)
 
+    def fetch(self, name: str) -> None:
+        """Fetch an older checkpoint, if the URL has it whole. Raises `CheckpointError`."""
+
+        def work() -> None:
+            if name not in self._store.names() or not self._fetch_checkpoint(name):
+                self._unusable.add(name)
+                self._forget(name)
+
+        fetched = self._thread.submit(self._store.attempt, work)
+        while not wait([fetched], timeout=WARN_EVERY_S).done:
+            beat()
+            self._warn(f"still reading {name} from {self.url}")
+        if (error := fetched.exception()) is not None:
+            raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
+
     def _fetch(self, damaged: Container[int]) -> None:
         names = self._store.names()
         remote = self._checkpoints(names)
-        metrics = self._folder / METRICS
-        if METRICS in names and not metrics.is_file():
-            self._store.get(METRICS, partial_of(metrics))
-            partial_of(metrics).rename(metrics)
+        for path in (self._folder / METRICS, self._folder / ROLLBACKS):
+            if path.name in names and not path.is_file():
+                self._store.get(path.name, partial_of(path))
+                partial_of(path).rename(path)
         found = complete(self._folder, self._stem).items()
         local = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
         ages = {_age(number, remote[name]): name for name, number in self._numbered(remote).items()}
@@ -287,10 +354,24 @@ class UrlCopy:
         """
         states = {}
         for name in self._numbered(names):
-            if STATE in self._store.names(name):
+            if name in self._milestones:
+                states[name] = self._milestones[name]
+            elif name not in self._unusable and STATE in self._store.names(name):
                 states[name] = self._store.read(f"{name}/{STATE}")
                 check_version(f"{self.url}/{name}", states[name], VERSIONS)
+        numbers = self._numbered(states)
+        self.labels = {number: _label(states[name]) for name, number in numbers.items()}
+        self._milestones = {
+            n: states[n] for n in states if self.labels[numbers[n]].get("milestone")
+        }
         return states
+
+
+def _label(state: bytes) -> dict[str, Any]:
+    """Return the document of a `state.json`; empty if it is damaged, which `read_sealed` says."""
+    with suppress(ValueError, TypeError):
+        return dict(json.loads(state))
+    return {}
 
 
 def _file_stamp(path: Path) -> tuple[int, int]:

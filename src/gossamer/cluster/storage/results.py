@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.storage.abandoned import RESULTS, move_aside
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
 from gossamer.comm.state import tensors_by_name
 from gossamer.errors import CheckpointError
+from gossamer.membership.lineage import last_generation
+from gossamer.membership.protocol import Rollback
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.files import to_json, write_atomically
@@ -44,6 +48,13 @@ def supersede_results(root: Path | None, model: str, copies: UrlCopy | None) -> 
                 (root / name).rename(target / name)
     if copies is not None:
         copies.withdraw(names)
+
+
+def abandon_results(root: Path, rollbacks: Sequence[Rollback]) -> None:
+    """Move a process's model and summary aside, if they are from before the last rollback."""
+    if read_summary(root).get("generation", 0) < last_generation(rollbacks):
+        for name in RESULTS:
+            move_aside(root / name, rollbacks)
 
 
 def write_final(root: Path, replica: Replica) -> None:

@@ -15,9 +15,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX, worker_name
@@ -103,6 +105,11 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
     models = [m for worker, folder in folders.items() for m in _saved_in(folder, worker, result)]
     if run_id is None:
         models = _of_one_run(run, models)
+    of_run = run_id or next((model.run_id for model in models if model.run_id), None)
+    recorded_in = [path for own in folders.values() for path in (own, own.parent)]
+    back = read_rollbacks(dict.fromkeys(recorded_in), of_run)
+    abandoned = [model for model in models if back and not _follows(model, back[-1])]
+    models = [model for model in models if model not in abandoned]
     verified: set[SavedModel] = set()  # membership tests only
     while chosen := _choose([m for m in models if run_id is None or m.run_id in (run_id, None)]):
         # Only now, as reading all checkpoints of a large model takes minutes.
@@ -110,18 +117,29 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
         if not damaged:
             paths = {model.worker: model.path for model in chosen}
             left_out = {
-                worker: _why_left_out([m for m in models if m.worker == worker], chosen)
+                worker: _why_left_out([m for m in models + abandoned if m.worker == worker], chosen)
                 for worker in folders
                 if worker not in paths
             }
             return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
+    if abandoned:
+        raise ConfigError(
+            f"the run went back to round {back[-1].to_round}, and {run} has no model of that round "
+            f"or from afterwards; copy the folder of worker {back[-1].workers[0]} to it"
+        )
     no_result = "" if result is None else f"no worker-NNN/{result}, and "
     raise ConfigError(
         f"{run} has {no_result}no checkpoint of a worker; if the workers ran on "
         f"other machines, copy their folders to it"
     )
+
+
+def _follows(model: SavedModel, back: Rollback) -> bool:
+    """Return whether a model is one that a rollback went to, or from after it."""
+    is_target = model.rounds == back.to_round and model.worker in back.workers
+    return (is_target and not model.is_final) or (model.generation or 0) >= back.generation
 
 
 def read_label(checkpoint: Path) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.shell import install_command
 from gossamer.utils.urls import scrubbed, without_secrets
 
@@ -119,6 +120,16 @@ class UrlStore:
         if self._protocol not in _WITH_BUCKETS:
             self._system.makedirs(target.rpartition("/")[0], exist_ok=True)
         self._system.put_file(str(path), target)
+
+    def move(self, name: str, folder: str) -> None:
+        """Move a file or a folder into `folder`, file by file; a `state.json` last."""
+        paths = self._system.find(f"{self._root}/{name}")
+        for path in sorted(paths, key=lambda path: path.endswith(STATE)):
+            target = f"{self._root}/{folder}{path.removeprefix(self._root)}"
+            if self._protocol not in _WITH_BUCKETS:
+                self._system.makedirs(target.rpartition("/")[0], exist_ok=True)
+            self._system.mv(path, target)
+        self.remove(name)
 
     def remove(self, name: str) -> None:
         """Remove a file or a folder, if it is there."""

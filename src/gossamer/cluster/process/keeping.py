@@ -1,0 +1,113 @@
+"""Keeps a process's checkpoints as its coordinator says, and follows the run's rollbacks."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.storage.abandoned import abandoned_name, read_rollbacks, write_rollbacks
+from gossamer.cluster.storage.checkpoint import Checkpoints
+from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.cluster.storage.results import abandon_results
+from gossamer.cluster.storage.user_state import USER_FILE
+from gossamer.membership.lineage import Retention, last_generation, series_of
+from gossamer.membership.protocol import Rollback, Series, View
+from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.utils.checkpoint_folders import newest_whole
+from gossamer.utils.units import format_bytes
+
+
+class Keeper:
+    """The checkpoints by rounds of a worker or syncer, on its disk and at its URL."""
+
+    def __init__(
+        self,
+        checkpoints: Checkpoints,
+        copies: UrlCopy | None,
+        emit: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._checkpoints = checkpoints
+        self._copies = copies
+        self._emit = emit
+        self._has_told_need = False
+        self._recorded: Sequence[Rollback] = ()
+
+    def kept(self) -> tuple[Series, ...]:
+        """Return the checkpoints for a report, without reading the disk."""
+        remote = {} if self._copies is None else self._copies.labels
+        return series_of(remote | self._checkpoints.labels())
+
+    def known_rollbacks(self, run_id: str) -> tuple[Rollback, ...]:
+        """Return the rollbacks that this folder records, or that of its launched run."""
+        root = self._checkpoints.root
+        return read_rollbacks([root, root.parent], run_id)
+
+    def follow(self, view: View) -> None:
+        """Take the run's retention. While it stops for a rollback, nothing is removed."""
+        is_pending = self._checkpoints.generation < last_generation(view.rollbacks)
+        retention = Retention(None if is_pending else view.keep_checkpoints, view.milestone_every)
+        self._checkpoints.retention = retention
+        if self._copies is not None:
+            self._copies.retention = retention
+
+    def record(self, view: View) -> None:
+        """Write the run's rollbacks to the folder, if they are new. Raises `OSError`."""
+        if last_generation(view.rollbacks) > last_generation(self._recorded):
+            write_rollbacks(self._checkpoints.root, view.run_id, view.rollbacks)
+            self._recorded = view.rollbacks
+
+    def enter(self, view: View, generation: int) -> None:
+        """Begin a generation, and move aside what its rollbacks have abandoned."""
+        self._checkpoints.generation = generation
+        if rollbacks := view.rollbacks_until(generation):
+            self.record(view)
+            self._checkpoints.abandon(rollbacks)
+            abandon_results(self._checkpoints.root, rollbacks)
+            if self._copies is not None:
+                self._copies.abandon(rollbacks)
+
+    def skipped_to(self, rollbacks: Sequence[Rollback]) -> Path | None:
+        """Return the newest abandoned checkpoint, if a program is still to skip its data."""
+        checkpoints = self._checkpoints
+        has_saved_since = checkpoints.offer().generation >= last_generation(rollbacks)
+        if has_saved_since or not rollbacks[-1].skip_data:
+            return None
+        newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), checkpoints.versions)
+        if newest is not None and not (newest / USER_FILE).exists():
+            message = "--skip-data cannot move this program's data: it is not in gm.join(state=...)"
+            self._emit("warning", {"message": message})
+        return newest
+
+    def tell_need(self, num_rounds: int, every: int = 1, *, beside: int = 0) -> None:
+        """Say once what disk the checkpoints need, if more than usual or more than is free.
+
+        Args:
+            every: rounds between checkpoints.
+            beside: the number of others of that size, such as a syncer's newest merges.
+        """
+        checkpoints = self._checkpoints
+        newest, milestone_every = checkpoints.retention
+        if self._has_told_need or newest is None or not (labels := checkpoints.labels()):
+            return
+        last = max(labels)
+        milestones = sum(bool(label.get("milestone")) for label in labels.values())
+        if milestone_every:
+            milestones += num_rounds // milestone_every - last // milestone_every
+        newest = min(newest, num_rounds // every if every else 1)
+        count = newest + milestones + 1  # one is being written
+        with suppress(OSError):  # the next checkpoint says what is wrong with the disk
+            size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
+            self._has_told_need = True
+            message = (
+                f"checkpoints in {checkpoints.root} need up to "
+                f"{format_bytes((count + beside) * size)} (the newest {newest} and {milestones} "
+                f"milestones, of {format_bytes(size)} each); {format_bytes(free)} are free"
+            )
+            if (count - len(labels)) * size > free:
+                advice = "make room, or change cluster.keep_checkpoints or cluster.milestone_every"
+                self._emit("warning", {"message": f"{message}: {advice}"})
+            elif checkpoints.retention != Retention(CHECKPOINTS_KEPT):
+                self._emit("disk", {"message": message})

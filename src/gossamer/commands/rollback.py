@@ -1,0 +1,120 @@
+"""`gossamer rollback`: take a run back to an earlier round."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from gossamer.commands.options import JsonOption, print_json
+from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
+from gossamer.commands.status import ask
+from gossamer.errors import ConfigError
+from gossamer.report.event_lines import event_line
+from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.shell import gossamer_command, print_note
+
+if TYPE_CHECKING:
+    from gossamer.membership.protocol import RollbackReply
+
+
+def rollback(
+    run: Annotated[
+        str,
+        typer.Argument(
+            metavar="STORE|RUN|ADDRESS",
+            help="The coordinator's --store, the folder of a launched run, or the address of a "
+            "running coordinator.",
+        ),
+    ] = "coordinator.sqlite",
+    *,
+    to: Annotated[
+        int | None,
+        typer.Option(
+            metavar="ROUND",
+            min=0,
+            max=10**15,
+            help="Round to go back to; default: list the possible ones.",
+        ),
+    ] = None,
+    skip_data: Annotated[
+        bool, typer.Option("--skip-data", help="Leave out the batches of the abandoned rounds.")
+    ] = False,
+    certs: CertsOption = None,
+    proxy: ProxyOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Take a whole run back to an earlier round, with its optimizers and schedules.
+
+    A running run is stopped; start it again to continue from that round. Nothing is deleted.
+
+    Examples:
+
+        gossamer rollback runs/cluster
+
+        gossamer rollback run.sqlite --to 120 --skip-data
+    """
+    require_cluster_extra()
+    from gossamer.cluster.coordinator.store import StoreInUse, address_file
+    from gossamer.cluster.net.addresses import reachable
+    from gossamer.launch.rollback import roll_back
+    from gossamer.membership.protocol import RollbackRequest
+
+    if skip_data and to is None:
+        raise ConfigError("--skip-data needs --to ROUND")
+    request = RollbackRequest(to_round=to, skip_data=skip_data)
+    then = "start the coordinator, the workers and any syncers again"
+    reply = None
+    if (store := _store_of(run)) is not None:
+        if is_launched := _is_launched(store.parent):
+            then = f"continue with: {gossamer_command('launch', '--resume', store.parent)}"
+        try:
+            reply = roll_back(store, request, is_launched=is_launched)
+        except StoreInUse:
+            if not address_file(store).is_file():
+                raise
+            address = reachable(address_file(store).read_text(encoding="utf-8"))
+            run = str(store.parent) if is_launched else address  # a folder names its certificates
+    if reply is None:
+        reply = ask(run, certs, lambda client: client.roll_back(request), proxy)
+        then = f"all processes are stopping; when they have ended, {then}"
+    if to is None:
+        _print_possible(reply, json=json)
+    elif json:
+        print_json(reply.rollbacks[-1].model_dump(mode="json"))
+    else:
+        print_note(f"{event_line('rollback', reply.rollbacks[-1].event())}; {then}")
+
+
+def _store_of(run: str) -> Path | None:
+    """Return the store that the argument names; None for an address. Raises `ConfigError`."""
+    path = Path(run)
+    if ":" in run and not path.exists():
+        return None
+    stores = [path] if path.is_file() else list(path.glob("*.sqlite"))
+    if len(stores) != 1:
+        raise ConfigError(
+            f"found {len(stores)} stores of a coordinator at {run!r}; give its --store, the folder "
+            f"of a launched run, or its HOST:PORT"
+        )
+    return stores[0]
+
+
+def _is_launched(folder: Path) -> bool:
+    """Return whether a launcher has made this folder; a user's may have a config.toml too."""
+    has_recipe = all((folder / name).is_file() for name in ("config.toml", "metrics.jsonl"))
+    return has_recipe or (folder / PROGRAM_JSON).is_file()
+
+
+def _print_possible(reply: RollbackReply, *, json: bool) -> None:
+    from gossamer.membership.rollback import rounds_text
+
+    if json:
+        print_json({"rounds": [number for series in reply.possible for number in series.rounds]})
+        return
+    for series in reply.possible:
+        workers = ", ".join(map(str, series.learners))
+        typer.echo(f"round {rounds_text(series)}: kept by worker {workers}")
+    if not reply.possible:
+        print_note("no round is possible: the processes have reported no common checkpoint")

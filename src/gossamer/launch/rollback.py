@@ -1,0 +1,81 @@
+"""Rolls back a run whose coordinator is not running: in its store, or in a launched run's folder.
+
+One write decides it: the store's transaction, or the folder's `rollbacks.json`.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.coordinator.store import Store
+from gossamer.cluster.settings import inner_steps_in
+from gossamer.cluster.storage.abandoned import (
+    move_aside,
+    read_rollbacks,
+    write_rollbacks,
+)
+from gossamer.cluster.storage.results import abandon_results
+from gossamer.cluster.storage.selection import read_label, worker_folders_of
+from gossamer.errors import ConfigError
+from gossamer.membership import persistence
+from gossamer.membership.lineage import last_generation, series_of
+from gossamer.membership.protocol import RollbackReply, RollbackRequest
+from gossamer.membership.rollback import decide
+from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
+from gossamer.membership.state_machine import Membership
+from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, syncer_folder, worker_folder
+
+_RESULTS = ("model", "model.json", "model.safetensors", "workers.safetensors", SUMMARY)
+
+
+def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> RollbackReply:
+    """Answer a request from the store at `path`. Raises `ConfigError` or `CheckpointError`."""
+    with closing(Store(path)) as store:
+        saved = store.load()
+        if saved is None:
+            raise ConfigError(f"{path} holds no run; start the run again, and then roll it back")
+        identity = saved["identity"]
+        plan = RunSpec(
+            identity["workers"], identity["rounds"], SharedSettings(), identity["syncers"]
+        )
+        membership = persistence.load(plan, saved["membership"], now_s=0.0)
+        if is_launched:
+            _read_folders(path.parent, membership)
+        try:
+            reply = decide(membership, request, inner_steps_in(identity["configuration"]))
+        except EventRefused as refused:
+            raise ConfigError(str(refused)) from None
+        if request.to_round is not None and is_launched:
+            write_rollbacks(path.parent, membership.run_id, reply.rollbacks)
+            set_results_aside(path.parent)
+        elif request.to_round is not None:
+            membership.go_back(reply.rollbacks, 0.0)
+            store.save(membership.revision, saved | {"membership": persistence.dump(membership)})
+    return reply
+
+
+def _read_folders(run: Path, membership: Membership) -> None:
+    """Take checkpoints and rollbacks from the disk, as reports lag and old releases sent none."""
+    for record in membership.seats:
+        syncer = record.worker - membership.plan.num_workers
+        is_worker = record.role == "worker"
+        own = worker_folder(run, record.worker) if is_worker else syncer_folder(run, syncer)
+        record.kept = series_of({n: read_label(path) for n, path in complete(own).items()})
+    membership.go_back(read_rollbacks([run], membership.run_id), 0.0)
+
+
+def set_results_aside(run: Path) -> None:
+    """Move a launched run's results aside, if it has not begun again since a rollback."""
+    workers = list(worker_folders_of(run).values())
+    labels = [read_label(path) for own in workers for path in complete(own).values()]
+    newest: dict[str, Any] = max(labels, key=lambda label: label.get("generation", 0), default={})
+    rollbacks = read_rollbacks([run, *workers], newest.get("run_id"))
+    if newest.get("generation", 0) >= last_generation(rollbacks):
+        return
+    for own in (*workers, *run.glob(SYNCER_GLOB)):
+        abandon_results(own, rollbacks)
+    for name in _RESULTS:
+        move_aside(run / name, rollbacks)

@@ -1,0 +1,56 @@
+"""Decides a rollback, from the checkpoints that the processes have reported (see `lineage`)."""
+
+from __future__ import annotations
+
+from gossamer.membership.lineage import is_abandoned, last_generation, possible_rounds, series_of
+from gossamer.membership.protocol import Rollback, RollbackReply, RollbackRequest, Series
+from gossamer.membership.spec import EventRefused
+from gossamer.membership.state_machine import Membership
+
+# A site that does not know of the rollback may restart with a coordinator that has no store. The
+# generations that these two count must stay below the rollback's.
+GENERATIONS_AHEAD = 1000
+
+
+def decide(membership: Membership, request: RollbackRequest, inner_steps: int) -> RollbackReply:
+    """Return the possible rounds, and the run's rollbacks with the requested one.
+
+    It replaces one from which the run has not begun yet. Raises `EventRefused` for another round.
+    """
+    records = membership.seats
+    kept = [series for record in records for series in record.kept]
+    generation = max([membership.generation, *(series.generation for series in kept)])
+    done = tuple(back for back in membership.rollbacks if back.generation <= generation)
+    rounds = possible_rounds(records, done)
+    possible = series_of({n: {"learners": workers} for n, workers in rounds.items()})
+    to = request.to_round
+    if to is None:
+        return RollbackReply(possible=possible, rollbacks=membership.rollbacks)
+    if to not in rounds:
+        listed = ", ".join(map(rounds_text, series_of({n: {} for n in rounds}))) or "none"
+        raise EventRefused(
+            "round",
+            f"the run has no checkpoint of round {to}; possible rounds: {listed} "
+            f"(cluster.keep_checkpoints and cluster.milestone_every keep more)",
+            permanent=True,
+        )
+    saved = (n for s in kept for n in s.rounds if not is_abandoned(done, s.generation, n))
+    reached = max(membership.log.newest_started + 1, *saved)  # with the round that it diverged in
+    skipped = [back.skipped_steps for back in done if request.skip_data or back.to_round <= to]
+    new = Rollback(
+        generation=max(generation, last_generation(membership.rollbacks)) + GENERATIONS_AHEAD,
+        from_round=reached,
+        to_round=to,
+        workers=rounds[to],
+        skip_data=request.skip_data,
+        skipped_steps=sum(skipped[-1:]) + request.skip_data * (reached - to) * inner_steps,
+    )
+    return RollbackReply(possible=possible, rollbacks=(*done, new))
+
+
+def rounds_text(series: Series) -> str:
+    """Return the rounds of a series in words."""
+    if series.count <= 3:
+        return ", ".join(map(str, series.rounds))
+    every = "" if series.step == 1 else f" in steps of {series.step}"
+    return f"{series.first} to {series.rounds[-1]}{every}"
