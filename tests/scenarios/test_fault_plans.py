@@ -13,6 +13,7 @@ from gossamer.errors import InvariantViolated
 from gossamer.methods import DiLoCo
 from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
+from harnesses.rollback_cases import RollbackCase
 
 PLANS, AT_ONCE = 200, 20
 
@@ -31,6 +32,11 @@ def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan()
     method = DiLoCo(inner_steps=INNER_STEPS, codec="bf16")
     for seed in range(AT_ONCE):
         replace(random_fault_case(seed), method=method).verify()
+
+
+def test_no_fault_brings_back_what_a_rollback_has_abandoned() -> None:
+    ends = [RollbackCase(random_fault_case(seed)).verify() for seed in range(AT_ONCE)]
+    assert ends.count("rolled back") > AT_ONCE / 2
 
 
 def test_the_rules_hold_with_a_faulty_worker_too() -> None:

@@ -6,6 +6,8 @@
     python tests/stress/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
     python tests/stress/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
 
+Without these options each plan is run a second time, with a rollback.
+
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
 """
@@ -26,9 +28,10 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
+from harnesses.rollback_cases import RollbackCase
 
 
-def failure_of(case: FaultCase) -> tuple[str, str | None]:
+def failure_of(case: FaultCase | RollbackCase) -> tuple[str, str | None]:
     """Return how a case ended, and what was wrong with that."""
     try:
         return case.verify(), None
@@ -56,6 +59,10 @@ def main() -> None:
             if first == last:
                 print(case, flush=True)
             end, wrong = failure_of(case)
+            if wrong is None and not (given.faulty or given.slow or given.defect):
+                ends[end] += 1
+                end, wrong = failure_of(RollbackCase(case))
+                end = f"with a rollback: {end}" if wrong is None else end
             ends[end] += 1
             if wrong is not None:
                 again = f"python tests/stress/fault_plans.py --seeds {seed}-{seed}"

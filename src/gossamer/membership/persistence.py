@@ -146,9 +146,9 @@ def rebuild(
         "losses": [loss.model_dump(mode="json") for loss in view.losses],
         "leaving": view.leaving,
         "rollbacks": view.rollbacks,
+        **({"early_end": dict(view.early_end)} if view.early_end else {}),
     }
     membership = load(plan, saved, now_s=now_s)
-    membership.set_early_end(view.early_end)
     for newcomer in came:
         membership.log.evict(newcomer.worker)
     return membership

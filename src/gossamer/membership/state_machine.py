@@ -363,6 +363,7 @@ class Membership:
             return
         reason = f"the run goes back to round {self.rollbacks[-1].to_round}"
         self.leaving = set()
+        self.set_early_end(None)
         for record in self.seats:
             if record.alive:
                 self._lose(record, "stopped", reason, now_s)

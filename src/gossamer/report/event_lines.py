@@ -74,9 +74,6 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{who} save before round {index}, and end, as the run was stopped"
         case "leaving", {"round": index}:
             return f"{who} saves before round {index}, and ends"
-        case "rollback", {"from_round": reached, "to_round": index, **rest}:
-            skips = ", and skips the data in between" if rest.get("skip_data") else ""
-            return f"the run goes back from round {reached} to round {index}{skips}"
         case "merged" | "stopped", {"bytes_sent": num_bytes, **rest}:
             did = f"merge {rest['merge']} done" if kind == "merged" else kind
             return f"{did}: {format_bytes(num_bytes)} sent"
@@ -93,6 +90,9 @@ def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str 
         case "disagreement", {"round": index, "l2": l2, "js": js}:
             also = "" if js is None else f", JS distance {js:.3g}"
             return f"round {index}: the replicas differ by squared L2 distance {l2:.3g}{also}"
+        case "rollback", {"from_round": reached, "to_round": index, **rest}:
+            skips = ", and skips the data in between" if rest.get("skip_data") else ""
+            return f"the run goes back from round {reached} to round {index}{skips}"
         case "ended_early", {"round": index, "reason": reason}:
             return f"the run ends after round {index}, as {who} has asked: {reason}"
     return None

@@ -11,12 +11,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from gossamer.membership.history_fields import SENT
 
 from gossamer.cli import run
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net import certs
+from gossamer.membership.history_fields import SENT
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.prometheus import RULES, free_address, get, prometheus
 

@@ -1,0 +1,176 @@
+"""`gossamer rollback` between real processes, against runs that were never interrupted."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import gossamer as gm
+from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.utils.checkpoint_folders import complete, read_sealed
+from harnesses.command_line import Outcome, gossamer
+from harnesses.joining import coordinator
+from harnesses.processes import Cluster
+
+__all__ = ["gossamer"]
+
+pytestmark = pytest.mark.processes
+
+Command = Callable[..., Outcome]
+KEEPS = {"saves": True, "workers": 2, "coordinator_settings": {"milestone_every": 3}}
+
+
+def finished(run: Cluster) -> list[str]:
+    """Wait for the end of a run, and return the workers' parameters."""
+    parameters = [end["parameters"] for end in run.finish().values()]
+    for syncer in run.syncers.values():
+        syncer.wait("end")
+    run.coordinator.end()
+    run.coordinator.wait_until("end", lambda it: it.ended)
+    return parameters
+
+
+def again(run: Cluster) -> list[str]:
+    run.start_coordinator()
+    run.start_all()
+    return finished(run)
+
+
+@pytest.mark.parametrize("method", ["diloco", "factored_gossip", "gasloc", "local_mixvr"])
+def test_a_rollback_without_changes_ends_with_the_same_bits(
+    cluster: Callable[..., Cluster], gossamer: Command, method: str
+) -> None:
+    run = cluster(method=method, hyperparameters={"inner_steps": 4}, rounds=8, **KEEPS)
+    run.start_all()
+    uninterrupted = finished(run)
+    store = str(run.folder / "run.sqlite")
+    assert gossamer("rollback", store, "--json").json == {"rounds": [3, 6, 7, 8]}
+    refused = gossamer("rollback", store, "--to", "4")
+    assert refused.code == 2 and "3, 6, 7, 8" in refused.error_line
+    assert gossamer("rollback", store, "--to", "3").code == 0
+    assert again(run) == uninterrupted
+    assert run.workers[0].find("boundary")[0]["round"] == 3
+    (aside,) = run.folder.glob("worker-001/abandoned-*")
+    assert list(complete(aside)) == [6, 7, 8] and (aside / "final.safetensors").is_file()
+    if method == "diloco":
+        assert gossamer("rollback", store, "--to", "3", "--skip-data").code == 0
+        assert again(run) != uninterrupted
+
+
+def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
+    cluster: Callable[..., Cluster], gossamer: Command
+) -> None:
+    run = cluster(method="diloco", hyperparameters={"inner_steps": 2}, rounds=8, **KEEPS)
+    run.start_all()
+    uninterrupted = finished(run)
+    assert gossamer("rollback", str(run.folder), "--to", "3").code == 0
+    run.start_coordinator()
+    run.start(0)
+    run.coordinator.wait("waiting")
+    run.workers[0].kill()
+    run.coordinator.kill()
+    assert select_models(run.folder).rounds == 3
+    for file in run.folder.glob("run.sqlite*"):
+        file.unlink()
+    run.start_coordinator()
+    run.start(1)
+    run.coordinator.wait("entry", worker=1)
+    run.start(0)
+    assert finished(run) == uninterrupted
+    assert run.workers[1].find("boundary")[0]["round"] == 3
+
+
+def test_a_running_run_goes_back_with_its_syncer(
+    cluster: Callable[..., Cluster], gossamer: Command
+) -> None:
+    options = {"inner_steps": 4, "quorum": 2}
+    run = cluster(
+        method="decoupled_diloco", hyperparameters=options, rounds=10**4, step_time_s=0.02, **KEEPS
+    )
+    run.start_all()
+    run.workers[0].wait_until(
+        "round 3", lambda _: 3 in gossamer("rollback", run.address, "--json").json["rounds"]
+    )
+    run.workers[0].wait("boundary", round=8)
+    assert gossamer("rollback", str(run.folder), "--to", "3").code == 0
+    run.coordinator.wait_until("end", lambda it: it.ended)
+    own = run.folder / "syncer-000"
+    kept, last = read_sealed(own / "round-000003"), max(complete(own, "merge-"))
+    assert 2 * 4 <= kept["state"]["step"] <= 4 * 4
+    run.start_coordinator()
+    run.start_all()
+    assert run.syncers[0].wait("back")["merge"] == kept["merge"] < last
+    assert run.workers[0].wait("boundary")["round"] == 3
+    run.workers[0].wait("boundary", round=7)
+    assert read_label(own / "round-000006")["generation"] > 0
+    assert not any("momentum of zero" in e["message"] for e in run.syncers[0].find("warning"))
+
+
+class Position:
+    """A loader that counts its batches."""
+
+    batch = 0
+
+    def state_dict(self) -> dict[str, int]:
+        return {"batch": self.batch}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.batch = state["batch"]
+
+
+@pytest.mark.parametrize(("options", "batch"), [((), 6), (("--skip-data",), 16)])
+def test_a_program_on_a_new_machine_goes_back_from_its_url(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gossamer: Command, options: Any, batch: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    method, there = gm.LocalSGD(inner_steps=2), tmp_path / "there"
+
+    def train() -> list[tuple[float, int]]:
+        """Return the weight, which counts steps, and the batch before each step."""
+        model, data, seen = nn.Linear(1, 1, bias=False), Position(), []
+        nn.init.zeros_(model.weight)
+        given = {"model": model, "folder": f"file://{there}", "state": {"data": data}}
+        with (
+            coordinator(tmp_path, method, workers=1, rounds=8, milestone_every=3) as address,
+            gm.join(address, method=method, **given) as run,
+        ):
+            while run.steps_completed < 16:
+                seen.append((model.weight.item(), data.batch))
+                data.batch += 1
+                with torch.no_grad():
+                    model.weight += 1
+                run.step(1.0)
+        shutil.rmtree(tmp_path / "runs")
+        return seen
+
+    train()
+    assert gossamer("rollback", "run.sqlite", "--to", "3", *options).code == 0
+    assert train()[0] == (6.0, batch)
+    (aside,) = there.glob("worker-000/abandoned-*")
+    assert read_sealed(aside / "round-000008") and (aside / "summary.json").is_file()
+    assert {3, 6, 8} <= set(complete(there / "worker-000"))
+
+
+def test_a_finished_launched_run_goes_back(tmp_path: Path, gossamer: Command) -> None:
+    recipe, out = tmp_path / "recipe.toml", tmp_path / "run"
+    recipe.write_text(
+        '[task]\nname = "least_squares"\n[method]\nname = "diloco"\ninner_steps = 2\n'
+        "[train]\nworkers = 1\nrounds = 8\n[cluster]\nkeep_checkpoints = 5\n"
+    )
+    first = gossamer("launch", str(recipe), "--out", str(out), "--json")
+    assert "newest 5" in first.err
+    for to in (4, 5):  # the second replaces the first
+        assert gossamer("rollback", str(out), "--to", str(to)).code == 0
+        assert select_models(out).rounds == to
+    second = gossamer("launch", "--resume", str(out), "--json")
+    assert "from round 8 to round 5" in second.err
+    assert second.json["parameters_sha256"] == first.json["parameters_sha256"]
+    (summary,) = out.glob("abandoned-*/summary.json")
+    assert json.loads(summary.read_text())["rounds"] == 8

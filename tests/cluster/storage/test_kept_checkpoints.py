@@ -1,0 +1,83 @@
+"""Milestones, the merges that a syncer keeps, and rollbacks that are killed half-way."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+from unittest import mock
+
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.membership.lineage import Retention, series_of
+from gossamer.membership.protocol import Rollback
+from harnesses.checkpoints import RUN, trained
+
+BACK = Rollback(
+    generation=9, from_round=3, to_round=1, workers=(0,), skip_data=False, skipped_steps=0
+)
+
+
+def test_milestones_outlast_other_settings_and_are_verified_before_use(tmp_path: Path) -> None:
+    for retention, rounds in ((Retention(4, 2), range(1, 6)), (Retention(3), range(6, 10))):
+        checkpoints = WorkerCheckpoints(tmp_path, RUN)
+        checkpoints.retention = retention
+        for completed in rounds:
+            checkpoints.save(*trained(completed))
+    assert checkpoints.numbers() == (2, 4, 7, 8, 9)
+    (tmp_path / "round-000002" / checkpoints.file).write_bytes(b"rotten")
+    checkpoints = WorkerCheckpoints(tmp_path, RUN)
+    assert not checkpoints.verify(2) and checkpoints.numbers() == (4, 7, 8, 9)
+
+
+def test_a_report_does_not_grow_with_the_milestones() -> None:
+    rounds = [*range(10, 100_000, 10), 99_996, 99_997, 99_998]
+    series = series_of({number: {} for number in rounds})
+    assert len(series) == 2 and [n for one in series for n in one.rounds] == rounds
+
+
+def syncer_in(root: Path, generation: int = 0) -> tuple[SyncerCheckpoints, SyncerRounds]:
+    merges = SyncerCheckpoints(root, RUN)
+    merges.generation = generation
+    merges.sweep()
+    return merges, SyncerRounds(merges, print)
+
+
+def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None:
+    merges, rounds = syncer_in(tmp_path)
+    for learner, done in [(0, 1), (1, 1), (0, 2), (2, 1)]:
+        merges.save(trained(0)[1])
+        rounds.note({learner: (done, 1)})
+    kept = {n: (label["merge"], label["learners"]) for n, label in rounds.labels().items()}
+    assert kept == {1: (1, [0, 1]), 2: (2, [0])}
+
+
+class Killed(BaseException):
+    """The end of a process between two renames."""
+
+
+def test_a_syncer_that_is_killed_at_any_rename_still_goes_back(tmp_path: Path) -> None:
+    rename = Path.rename
+    left = 0
+
+    def dies(path: Path, target: Path) -> Path:
+        nonlocal left
+        if (left := left - 1) < 0:
+            raise Killed
+        return rename(path, target)
+
+    for renames in itertools.count():
+        root, left = tmp_path / str(renames), renames
+        merges, rounds = syncer_in(root)
+        for done in (1, 2, 3):
+            merges.save(trained(done)[1])
+            rounds.note({0: (done, 1)})
+        try:
+            with mock.patch.object(Path, "rename", dies):
+                syncer_in(root, 10)[1].abandon([BACK])
+            break
+        except Killed:
+            merges, rounds = syncer_in(root, 11)
+            rounds.abandon([BACK])
+        assert merges.load(trained(0)[1]).rounds_completed == 1
+        assert len(list(root.glob("abandoned-*/*"))) == 4
+    assert renames == 5
