@@ -92,11 +92,11 @@ class RecipeSession(Session):
         if self._saves_at_stop:
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
 
-    async def run(self) -> dict[str, Any]:
+    async def run(self, metrics: str | None = None) -> dict[str, Any]:
         """Run and return the summary; see `Session.run`."""
         if is_measured_first(self._plan.job.task) and not self._plan.folder.events("measure"):
             self._measuring.append(asyncio.create_task(self._measure_start()))
-        return await super().run()
+        return await super().run(metrics)
 
     async def _measure_start(self) -> None:
         """Evaluate the model that all workers start from, while they start."""
