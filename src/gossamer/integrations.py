@@ -445,7 +445,8 @@ def _of_tokens(run: Run) -> str:
 
 def _lasts_as(run: Run, max_steps: int) -> bool:
     """Return whether a Trainer's `max_steps` stands for the whole run."""
-    return max_steps == run.num_steps or (run.tokens is not None and max_steps > run.num_steps)
+    is_planned = max_steps in (run.num_steps, run._planned_steps)
+    return is_planned or (run.tokens is not None and max_steps > run.num_steps)
 
 
 def _plan_open_end(trainer: Any, num_workers: int) -> None:

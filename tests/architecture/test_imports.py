@@ -82,7 +82,7 @@ LAYERS = {
         {"__init__", "__main__"},
     ],
     "gossamer.cluster": [
-        {"net"},
+        {"net", "changes"},
         {"relay"},
         {"settings", "transport"},
         {"storage"},

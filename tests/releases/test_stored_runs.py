@@ -82,6 +82,23 @@ def test_a_launched_run_goes_on(release: str, tmp_path: Path) -> None:
     torch.testing.assert_close(parameters, expected(release, "launch-gossip"))
 
 
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Path) -> None:
+    run = copy("4d306f81", "launch-gasloc-by-time", tmp_path)
+    was = load_recipe(run / "config.toml")
+    changes = ["--set", "method.inner_steps=7", "--set", "train.learning_rate=0.0001"]
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5", *changes]) == 0
+    saved = WorkerCheckpoints(run / "worker-000").about(5)
+    assert saved["steps_completed"] == 3 * was.method.inner_steps + 2 * 7
+    assert saved["learning_rate"] <= 0.0001
+    assert "overlaps_slow_links" not in saved["settings"]["method"]
+    events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    (event,) = (event for event in events if event["kind"] == "settings_changed")
+    assert event["round"] == 3
+    assert set(event["changes"]) == {"method.inner_steps", "train.learning_rate", "train.rounds"}
+    assert cli.run(["replay", str(run)]) == 0
+
+
 @each_release
 def test_learners_and_syncers_get_all_that_they_saved(release: str, tmp_path: Path) -> None:
     run = copy(release, "launch-decoupled", tmp_path)
@@ -159,7 +176,8 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
         )
     assert f"from step 12 with the average {average!r}" in printed
     due_steps = settings_in(run / "worker-000").configuration["method"]["due_steps"]
-    assert (due_steps, "had due_steps=2" in printed) == ((2, False) if has_store else (None, True))
+    assert due_steps == 2
+    assert "optimizer." not in printed and "method." not in printed  # as changed
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 

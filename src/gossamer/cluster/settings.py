@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container
 from pathlib import Path
 from typing import Any, Self
 
 from pydantic import Field, model_validator
 
+from gossamer.cluster.changes import check_changes
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
-from gossamer.migrations.defaults import former_defaults_in
+from gossamer.migrations.defaults import as_released, former_defaults_in, with_former_defaults
 from gossamer.outer.rule import outer_values_in
 from gossamer.tracking import TrackerName
-from gossamer.utils.fingerprint import first_difference
+from gossamer.utils.fingerprint import fingerprint, first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
@@ -132,6 +132,10 @@ class CoordinatorSettings(FoundingSettings):
     track: tuple[TrackerName, ...] = Field(
         default=(), description="experiment trackers that receive the run's history"
     )
+    step_offsets: dict[int, int] = Field(
+        default_factory=dict,
+        description="by worker, its steps beyond rounds times inner steps, if the store is new",
+    )
     note: str | None = Field(default=None, description="line for the user, once it listens")
 
     @property
@@ -180,15 +184,14 @@ class CoordinatorSettings(FoundingSettings):
         difference = first_difference(identity, self.identity())
         if difference is None:
             return False
-        may_change = {"rounds", "deadline_s", "keepalive_s"}
-        if not self.syncers:  # they know each worker
-            may_change.add("workers")
-        if _without(may_change, identity) != _without(may_change, self.identity()):
+        try:
+            self._check_changes(identity, is_finished=membership.get("phase") == "ended")
+        except ConfigError as error:
             raise ConfigError(
-                f"{self.store} holds a run of another configuration: {difference}; resume with "
+                f"{self.store} holds a run of another configuration: {error}; resume with "
                 f"that one, or name another file"
-            )
-        if any(record["phase"] in ALIVE for record in membership["seats"]):
+            ) from None
+        if any(_may_train(record) for record in membership["seats"]):
             raise ConfigError(
                 f"{difference}, and the run in {self.store} has not been stopped; resume it as "
                 f"it was, and change that after `gossamer stop`"
@@ -200,6 +203,24 @@ class CoordinatorSettings(FoundingSettings):
                 records, self.workers, self.rounds, "with worker {}".format, away
             )
         return True
+
+    def _check_changes(self, stored: dict[str, Any], *, is_finished: bool) -> None:
+        old, has_syncers = stored["configuration"], self.syncers > 0
+        check_changes(old, self.configuration, has_syncers=has_syncers, is_finished=is_finished)
+        for name in ("syncers", "workers") if has_syncers else ("syncers",):
+            if difference := first_difference(stored[name], getattr(self, name), name):
+                raise ConfigError(difference)
+
+    def with_former_defaults(self, fingerprint_: str) -> CoordinatorSettings:
+        """Return the settings as up to 0.3.0, if that gives a process's fingerprint."""
+        method = self.configuration.get("method")
+        if not isinstance(method, dict):
+            return self
+        former = {**self.configuration, "method": as_released(method)}
+        if fingerprint(former) != fingerprint_:
+            return self
+        kept = with_former_defaults(self.method, former["method"])
+        return self.model_copy(update={"configuration": former, "method": kept})
 
 
 def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:
@@ -214,8 +235,6 @@ def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:
     return records
 
 
-def _without(keys: Container[str], document: Any) -> Any:
-    """Return a JSON document without these keys, at any depth."""
-    if not isinstance(document, dict):
-        return document
-    return {key: _without(keys, value) for key, value in document.items() if key not in keys}
+def _may_train(record: dict[str, Any]) -> bool:
+    """Return whether a stored member may still be training; a syncer does nothing alone."""
+    return record["phase"] in ALIVE and record["role"] == "worker"

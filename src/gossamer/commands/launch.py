@@ -33,12 +33,10 @@ if TYPE_CHECKING:
     from gossamer.launch.resources import On
     from gossamer.recipe.loading import Recipe
 
-# What may change when a run is continued; the workers' number, as newcomers take a donor's state.
 _PROCESS_BYTES = 150 * 10**6  # at least, of its own, once it has imported PyTorch
 
+# What may change when a run is continued, beside what its processes share (`cluster.changes`).
 RESUMABLE_CHANGES = (
-    "train.workers",
-    "train.rounds",
     "train.device",
     "train.compile",
     "run.threads",
@@ -118,8 +116,8 @@ def launch(
     `gossamer.join`, such as a torchrun job; it needs no address.
 
     A restarted worker copies the state of another one. Ctrl-C stops the run within seconds.
-    --resume continues it from the newest checkpoints, also with another number of rounds, or of
-    workers if the method has no syncers.
+    --resume continues it from the newest checkpoints, also with other rounds, workers, inner
+    steps, outer settings, codec or learning rate.
 
     Examples:
 
@@ -168,6 +166,8 @@ def launch(
         raise ConfigError(f"--cpus is for a program; for a recipe add --set run.threads={cpus}")
     asked_of_train = {"workers": workers, "rounds": rounds}
     changes += [f"train.{key}={n}" for key, n in asked_of_train.items() if n is not None]
+    if method is not None:
+        raise ConfigError("--method is for a program; for a recipe add --set method.KEY=VALUE")
     where: On = on or "local"
     _launch_recipe(
         _plan(recipe, changes, out, resume, where), where, gpus, json=json, metrics=metrics
@@ -250,9 +250,10 @@ def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan
 
 
 def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> LaunchPlan:
-    from gossamer.commands.train import check_end, resumed_recipe
+    from gossamer.cluster.changes import MAY_CHANGE, check_changes
+    from gossamer.commands.train import changed_recipe, check_end, with_other_end
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import LaunchPlan, clear, first_round
+    from gossamer.launch.recipe_session import LaunchPlan, clear, first_round, step_offsets
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
@@ -260,21 +261,19 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     if folder.recipe().run.world != "cluster":
         command = gossamer_command("train", "--resume", path)
         raise ConfigError(f"{str(path)!r} is a simulated run; continue it with: {command}")
-    asked = _as_launched(
-        resumed_recipe(
-            folder, recipe, [*changes, "run.world=cluster"], may_change=RESUMABLE_CHANGES
-        )
-    )
-    prepare(asked)
-    job = job_of(asked)
+    kept = folder.recipe()
+    may_change = (*MAY_CHANGE, "method.fragments", *RESUMABLE_CHANGES)
+    asked = changed_recipe(folder, recipe, [*changes, "run.world=cluster"], may_change=may_change)
     syncers = asked.method.num_syncers
-    workers = folder.recipe().train.workers
+    workers = kept.train.workers
     if syncers and asked.train.workers != workers:
         raise ConfigError(
             f"a run of {asked.method.name} can only be resumed with as many workers as it had, "
             f"{workers}, not with {asked.train.workers}; leave out --workers"
         )
     workers = workers if syncers else asked.train.workers
+    old, new = ({"method": r.method.identity(), "train": r.train.identity()} for r in (kept, asked))
+    check_changes(old, new, has_syncers=syncers > 0, is_finished=folder.is_finished)
     start = first_round(path, workers, asked.train.rounds, syncers)
     if start is None:
         raise ConfigError(
@@ -283,6 +282,12 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
         )
     run_id, rounds = start
     check_end(asked, rounds)
+    if asked.train.tokens is None and asked.method.inner_steps == kept.method.inner_steps:
+        offsets = step_offsets(path, workers, old, None if syncers else rounds)
+        asked = with_other_end(kept, asked, max(offsets.values(), default=0))
+    asked = _as_launched(asked)
+    prepare(asked)
+    job = job_of(asked)
     _check_machine(asked, job, on)  # refused while the folder is still as it was
     earlier = folder.reopen_after(asked, None if syncers else rounds)
     clear(path)  # now that no other process has the folder

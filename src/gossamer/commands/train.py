@@ -131,14 +131,16 @@ def train_and_report(
     check_learned(row)
 
 
-def resumed_recipe(
-    folder: RunFolder,
-    recipe: Path | None,
-    changes: list[str],
-    *,
-    may_change: Sequence[str] = RESUMABLE_CHANGES,
+def resumed_recipe(folder: RunFolder, recipe: Path | None, changes: list[str]) -> Recipe:
+    """Return the recipe of a resumed simulation; see `changed_recipe` and `with_other_end`."""
+    asked = changed_recipe(folder, recipe, changes, may_change=RESUMABLE_CHANGES)
+    return with_other_end(folder.recipe(), asked)
+
+
+def changed_recipe(
+    folder: RunFolder, recipe: Path | None, changes: list[str], *, may_change: Sequence[str]
 ) -> Recipe:
-    """Return the recipe of a resumed run. Raises `ConfigError` if it would be another run."""
+    """Return a folder's recipe with changes. Raises `ConfigError` if it would be another run."""
     from gossamer.recipe.loading import (
         first_difference,
         load_recipe,
@@ -170,10 +172,10 @@ def resumed_recipe(
             f"{allowed} may change"
         )
     folder.check_data(asked)
-    return with_other_end(kept, asked)
+    return asked
 
 
-def with_other_end(kept: Recipe, asked: Recipe) -> Recipe:
+def with_other_end(kept: Recipe, asked: Recipe, step_offset: int = 0) -> Recipe:
     """Return the recipe of a run that is resumed with another number of rounds.
 
     The learning rate keeps its schedule: another one would not match the rounds that are
@@ -188,7 +190,7 @@ def with_other_end(kept: Recipe, asked: Recipe) -> Recipe:
             f"run; start a new one"
         )
     if train.schedule == "cosine" and train.schedule_steps is None:
-        steps = kept.train.rounds * asked.method.inner_steps
+        steps = kept.train.rounds * asked.method.inner_steps + step_offset
         train = train.model_copy(update={"schedule_steps": steps})
     return asked.model_copy(update={"train": train})
 

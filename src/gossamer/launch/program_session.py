@@ -5,23 +5,25 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from pydantic import Field
 
+from gossamer.cluster.changes import check_changes
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
-from gossamer.launch.recipe_session import STORE, clear, first_round
+from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.session import Session, follow
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
+from gossamer.outer.rule import OuterValues, outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.run_folder import (
@@ -86,6 +88,7 @@ class ProgramPlan:
     asked: LaunchedProgram
     folder: Path
     run_id: str | None = None
+    step_offsets: dict[int, int] = field(default_factory=dict)
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
@@ -103,11 +106,7 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
         )
     asked = LaunchedProgram(**given, changes=tuple(changes), directory=Path.cwd())
     recipe, _ = asked.resolved()  # which refuses before anything is made
-    if is_auto(recipe.method):  # stored as values, which a resume with other workers keeps
-        values = recipe.method.outer_for(asked.workers, asked.rounds)
-        comma = "," if "=" in asked.method else ":"
-        method = f"{asked.method}{comma}outer=fixed,{str(values).replace(' ', '')}"
-        asked = asked.model_copy(update={"method": method})
+    asked = _with_outer_values(asked)
     if out is None:
         out = claim_next(recipe.method.name)
     else:
@@ -118,13 +117,6 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
 
 def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) -> ProgramPlan:
     """Return the plan to resume the run in a folder. Raises `ConfigError`; see `new_run`."""
-    if (folder / SUMMARY).is_file():
-        raise ConfigError(f"the run in {str(folder)!r} has finished; nothing is left to do")
-    for name in ("method", "rounds"):
-        if name in given:
-            raise ConfigError(f"--{name}: a resumed run keeps its own; leave it out")
-    if other := [change for change in changes if not change.startswith("cluster.")]:
-        raise ConfigError(f"--set {other[0]}: only cluster.* can change in a resumed run")
     if not (folder / PROGRAM_JSON).is_file():
         RunFolder(folder).settings()  # which refuses a folder without a run
         raise ConfigError(
@@ -132,23 +124,56 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"with: {how_to_resume(folder)}"
         )
     kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
-    asked = LaunchedProgram(**{**dict(kept), **given, "changes": (*kept.changes, *changes)})
-    method = asked.resolved()[0].method  # which refuses before anything is changed
+    _, old = kept.resolved()
+    of_method = [change for change in changes if change.startswith("method.")]
+    others = (*kept.changes, *(change for change in changes if change not in of_method))
+    asked = LaunchedProgram(**{**dict(kept), **given, "changes": others})
+    for change in of_method:
+        asked = _with_setting(asked, change.removeprefix("method."))
+    asked = _with_outer_values(asked, outer_values_in(old["method"]))
+    recipe, new = asked.resolved()  # which refuses before anything is changed
+    method = recipe.method
+    is_finished = (folder / SUMMARY).is_file()
+    if is_finished and asked.rounds <= kept.rounds:
+        raise ConfigError(
+            f"the run in {str(folder)!r} has finished; nothing is left to do (for more rounds "
+            f"add --rounds N)"
+        )
     if method.num_syncers and asked.workers != kept.workers:
         raise ConfigError(
             f"a run of {method.name} can only be resumed with as many workers as it had, "
             f"{kept.workers}, not with {asked.workers}; leave out --workers"
         )
+    check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
     start = first_round(folder, asked.workers, asked.rounds, method.num_syncers)
     if start is None:
         raise ConfigError(
             f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
+    if asked.rounds < start[1]:
+        raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
     clear(folder)
+    (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
-    return ProgramPlan(asked, folder, start[0])
+    offsets = step_offsets(folder, asked.workers, new, None if method.num_syncers else start[1])
+    return ProgramPlan(asked, folder, start[0], offsets)
+
+
+def _with_setting(asked: LaunchedProgram, setting: str) -> LaunchedProgram:
+    """Return a program whose method has a further KEY=VALUE, which replaces an earlier one."""
+    comma = "," if "=" in asked.method else ":"
+    return asked.model_copy(update={"method": f"{asked.method}{comma}{setting}"})
+
+
+def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) -> LaunchedProgram:
+    """Return a program with values in place of `outer = "auto"`, so that a resume keeps them."""
+    method = asked.resolved()[0].method
+    if not is_auto(method):
+        return asked
+    values = kept or method.outer_for(asked.workers, asked.rounds)
+    return _with_setting(asked, f"outer=fixed,{str(values).replace(' ', '')}")
 
 
 def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
@@ -209,7 +234,7 @@ class ProgramSession(Session):
             store=plan.folder / STORE,
             listen=resources.listen,
             run_id=plan.run_id,
-        )
+        ).model_copy(update={"step_offsets": plan.step_offsets})
         super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
         self._method = recipe.method.name
         self._began_s: float | None = None

@@ -11,10 +11,11 @@ from typing import Any, TypeVar
 
 import torch
 
+from gossamer.cluster.changes import step_offset
 from gossamer.cluster.export import Vectors, read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.selection import select_models
+from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
@@ -400,6 +401,23 @@ def first_round(
                 f"{own} belongs to another run than the workers' folders; restore the right one"
             )
     return run_ids[0], max(rounds.values())
+
+
+def step_offsets(
+    folder: Path, workers: int, configuration: Mapping[str, Any], rounds: int | None
+) -> dict[int, int]:
+    """Return the workers' `step_offset` in their checkpoints of a round; None: in their newest."""
+    labels = {}
+    for worker in range(workers):
+        found = complete(worker_folder(folder, worker))
+        number = max(found, default=0) if rounds is None else rounds
+        if number in found:
+            labels[worker] = number, read_label(found[number])
+    return {
+        worker: step_offset(configuration, number, label["steps_completed"])
+        for worker, (number, label) in labels.items()
+        if "steps_completed" in label
+    }
 
 
 def clear(folder: Path) -> None:

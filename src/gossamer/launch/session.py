@@ -263,6 +263,8 @@ class Session(ABC):
         if kind == "warning" and self._repeats_advice(fields["message"]):
             return
         self._record(kind, {"worker": worker, **fields})
+        if kind == "settings_changed":
+            self._view.say(event_line(kind, fields))
         line = _LINES.get(kind)
         if line is not None and not (kind == "started" and fields["restarts"] == 0):
             self._view.say(f"{self._name(worker)} " + line.format(**fields))

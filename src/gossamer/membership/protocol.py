@@ -153,6 +153,7 @@ class Reserved(Message):
     num_workers: Counter
     num_rounds: Counter
     tokens: Annotated[float, Field(ge=1)] | None = None  # `train.tokens`
+    step_offset: int = 0  # see `cluster.changes.step_offset`
 
 
 class Busy(Message):
@@ -410,6 +411,7 @@ class Standing(Figures):
     # Peers, each with the time for which repeated averages of this round have waited for nothing.
     in_vain_s: Annotated[tuple[tuple[Index, Seconds], ...], Field(max_length=PEERS_SHOWN)] = ()
     blame: Blame | None = None  # in this round
+    step_offset: int | None = None  # see `Reserved`; None: it has no state yet
     asks_to_end: Text | None = None  # the reason; see `membership.early_end`
     holds_at: Counter | None = None  # the boundary that it does not pass until that is decided
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
@@ -588,7 +590,7 @@ class Status(Message):
     measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
-    former_defaults: dict[str, int] = Field(default_factory=dict)  # see `migrations.defaults`
+    former_defaults: dict[str, bool | int] = Field(default_factory=dict)  # `migrations.defaults`
 
 
 class Announcement(Message):

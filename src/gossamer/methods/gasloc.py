@@ -116,6 +116,12 @@ class GASLoC(OuterMethod):
         description='with local_steps = "by_time": a slow link is waited for if the round then '
         "takes at most this multiple of the time in which the fastest worker does H steps",
     )
+    overlaps_slow_links: bool | None = Field(
+        None,
+        description='with local_steps = "by_time": false is the rule up to 0.3.0, in which both '
+        "ends of a slow link take fewer steps and wait for it; left out: true, except in a run "
+        "that began with that rule",
+    )
     allow_unstable: bool = Field(
         False,
         description="accept settings with which the workers' parameters drift apart; false: "
@@ -137,7 +143,19 @@ class GASLoC(OuterMethod):
             raise ValueError(
                 f'round_budget: needs local_steps = "by_time", got "{self.local_steps}"'
             )
+        if self.local_steps != "by_time" and self.overlaps_slow_links is not None:
+            raise ValueError(
+                f'overlaps_slow_links: needs local_steps = "by_time", got "{self.local_steps}"'
+            )
         return self
+
+    def identity(self) -> dict[str, Any]:
+        """Return the settings; those of a run with the former rule are as it has stored them."""
+        settings = super().identity()
+        overlaps = settings.pop("overlaps_slow_links") is not False
+        if overlaps and self.local_steps == "by_time" and type(self) is GASLoC:
+            settings["overlaps_slow_links"] = True
+        return settings
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         self.topology.validate_for(num_workers)

@@ -129,6 +129,11 @@ class FirstGASLoC(AcceleratedGASLoC):
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
 
+def waits_for_slow_links(method: Method) -> bool:
+    """Return whether a method is to be run as `with_blocking_links` gives it."""
+    return isinstance(method, GASLoC) and method.overlaps_slow_links is False
+
+
 def with_blocking_links(method: Method) -> Method:
     """Return the method that wrote a tape of `method` in the releases up to 0.3.0."""
     if type(method) is not GASLoC:

@@ -9,12 +9,22 @@ from gossamer.migrations.notices import tell
 
 M = TypeVar("M")
 
-_FORMER = {"due_steps": 2}  # of Decoupled DiLoCo until 0.3.0; None since
+_OVERLAPS = "overlaps_slow_links"
+_FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
 
 
 def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int]:
     """Return those of a stored method's settings that its user may never have written."""
-    return {name: value for name, value in _FORMER.items() if (stored or {}).get(name) == value}
+    stored = stored or {}
+    if (stored.get("name"), stored.get("local_steps")) == ("gasloc", "by_time"):
+        stored = {_OVERLAPS: False, **stored}  # see `GASLoC.identity`
+    return {name: value for name, value in _FORMER.items() if stored.get(name) == value}
+
+
+def as_released(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a method's settings as the same command gave them up to 0.3.0."""
+    unset = {name: value for name, value in _FORMER.items() if method.get(name, value) is None}
+    return {name: value for name, value in method.items() if name != _OVERLAPS} | unset
 
 
 def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:

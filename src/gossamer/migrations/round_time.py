@@ -1,4 +1,4 @@
-"""The rule of GASLoC's `local_steps = "by_time"` up to 0.3.0, for its tapes and `gasloc_first`.
+"""The rule of GASLoC's `local_steps = "by_time"` up to 0.3.0, for its runs and `gasloc_first`.
 
 All exchanges block. Both ends of a slow link take fewer steps, and the slowest links rest.
 """

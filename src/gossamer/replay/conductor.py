@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from gossamer.cluster.changes import MAY_CHANGE, changes_between
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
 from gossamer.errors import GossamerError, RunFailed, kind_of
@@ -60,6 +61,7 @@ class Replay:
         tell: Callable[[int], None] = lambda completed: None,
     ) -> None:
         self._job = job
+        self._parts = parts
         self._tell = tell
         self._until = until
         self._kept = StartStates(parts)
@@ -114,6 +116,7 @@ class Replay:
     def _next_player(self, parts: deque[TapedPart]) -> Player:
         part = parts.popleft()
         job = self._job_of(part.process["workers"], part.process["rounds"])
+        job = self._with_settings_of(part, job)
         comes_again = not all(self._begins_later(later) for later in parts)
         until = None if comes_again else self._until
         return Player(part, job, self._store, self._kept, until=until, passed=self._note_passed)
@@ -131,6 +134,20 @@ class Replay:
             job = replace(self._job, training=training, task=copy.copy(self._job.task))
             self._jobs[workers, rounds] = job
         return job
+
+    def _with_settings_of(self, part: TapedPart, job: Job) -> Job:
+        """Return `job` with a part's values of the settings that the run has changed later."""
+        then, last = (each.process["configuration"] for each in (part, self._parts[-1]))
+        former: dict[str, dict[str, object]] = {"method": {}, "train": {}}
+        for key, (value, _) in changes_between(then, last).items():
+            table, _, name = key.partition(".")
+            if table in former and key in MAY_CHANGE:
+                former[table][name] = value
+        return replace(
+            job,
+            method=job.method.model_copy(update=former["method"]),
+            training=job.training.model_copy(update=former["train"]),
+        )
 
     def _note_passed(self, player: Player, completed: int, is_equal: bool) -> None:
         if player.is_worker and not is_equal:

@@ -178,6 +178,7 @@ class Player:
         )
         self._store = store
         engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
+        engine.step_offset = part.about.get("step_offset") or 0
         engine.norms_by_blocks = part.about.get("norms_by_blocks", False)
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.units import format_bytes, format_duration, format_megabits
 
 IN_ORDER = ("drained", "stopped", "finished")
@@ -28,6 +29,8 @@ def event_line(
     Args:
         name: returns the name of a peer id; by default all are workers.
     """
+    if kind == "settings_changed":
+        return changes_line(fields["round"], fields["changes"])
     if kind == "rates":
         return _rates_line(fields["sources"])
     peer_id = fields.get("worker")

@@ -15,6 +15,7 @@ from gossamer.membership.drain import is_drained
 from gossamer.membership.protocol import Entry, Role, View
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
+from gossamer.methods.gasloc_first import waits_for_slow_links, with_blocking_links
 from gossamer.migrations.states import split_residual
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
@@ -113,7 +114,10 @@ class Worker(Participant):
         settle(state, self._replica)
         split_residual(self._method, state, self._replica.layout)
         self._ctx.encoding = self._method.encoding(state)
-        await self._run_as_member(self._method.run(self._ctx, state))
+        method = self._method
+        if waits_for_slow_links(method):
+            method = with_blocking_links(method)
+        await self._run_as_member(method.run(self._ctx, state))
         if state.rounds_completed < self._ctx.num_rounds:
             raise RunFailed(
                 f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "

@@ -104,6 +104,7 @@ class Engine:
         self.training = training
         self.seed = seed
         self.total_steps = total_steps
+        self.step_offset = 0  # steps beyond `total_steps`, as earlier rounds had another length
         self.real = real
         self.device = find_device(training.device) if real else torch.device("meta")
         self.generators = Generators(self.device)
@@ -467,7 +468,7 @@ class Engine:
         share, step = replica.share_of_run, replica.steps_completed
         if share is not None:
             step = int(share * self.total_steps)
-        return learning_rate_at(step, self.training, self.total_steps)
+        return learning_rate_at(step, self.training, self.total_steps + self.step_offset)
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
         """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 
@@ -29,3 +30,9 @@ def first_difference(saved: Any, now: Any, where: str = "") -> str | None:
                 return found
         return None
     return None if saved == now else f"{where} was {saved!r} and is now {now!r}"
+
+
+def changes_line(round_index: int, changes: Mapping[str, Sequence[Any]]) -> str:
+    """Return the announcement of changed settings, given as old and new value by key."""
+    each = ", ".join(f"{key} = {new} (was {old})" for key, (old, new) in changes.items())
+    return f"after round {round_index} the run continues with {each}"

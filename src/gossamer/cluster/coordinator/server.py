@@ -41,6 +41,7 @@ from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
+from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store, address_file
 from gossamer.cluster.coordinator.trackers import TrackerFeed
 from gossamer.cluster.net.addresses import dial, split_address
@@ -144,6 +145,7 @@ class Coordinator:
                 self.membership.go_back(stored.rollbacks_in(saved["membership"]), self._clock.now())
             self._trackers = TrackerFeed(settings, self.membership.run_id)
             self._open_history()
+            self._offsets = StepOffsets(settings, saved)
         except (ConfigError, CheckpointError):
             self._store.close()
             raise
@@ -359,6 +361,7 @@ class Coordinator:
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
+                "step_offsets": self._offsets.dump(),
                 "revoked": self._gate.dump(),
             }
             try:
@@ -529,11 +532,20 @@ class Coordinator:
         if not can_be_dialled:  # its end would not be seen; its certificate gives it the index
             self._reservations.end(reserved.worker)
         tokens = self.settings.configuration.get("train", {}).get("tokens")
-        return reserved.model_copy(update={"tokens": tokens})
+        offset = self._offsets.of(reserved.worker)
+        return reserved.model_copy(update={"tokens": tokens, "step_offset": offset})
+
+    def _check_configuration(self, request: JoinRequest | RestoreRequest) -> None:
+        """Refuse other settings; but the first process of a lost run brings its former defaults."""
+        membership = self.membership
+        is_empty = membership.is_untouched and not any(s.alive for s in membership.seats)
+        if self._is_free_for(request.run_id) or (is_empty and request.run_id == membership.run_id):
+            self.settings = self.settings.with_former_defaults(request.fingerprint)
+        check_configuration(self.settings.configuration, request)
 
     async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
         worker = self._certified(context, request.worker)
-        check_configuration(self.settings.configuration, request)
+        self._check_configuration(request)
         records = [record for record in self.membership.seats if record.ever_attached]
         known = {split_address(record.address)[0] for record in records}
         can_be_dialled = await check_address(
@@ -581,7 +593,7 @@ class Coordinator:
     async def _restore(self, request: RestoreRequest, context: Any) -> Accepted:
         """Take over the run of a worker, if this coordinator has lost it."""
         self._certified(context, request.worker)
-        check_configuration(self.settings.configuration, request)
+        self._check_configuration(request)
         view = request.view
         if self._is_behind(request.run_id, view.revision, trains=view.phase == "running"):
             is_here = request.run_id == self.membership.run_id and self.membership.is_untouched
@@ -612,6 +624,7 @@ class Coordinator:
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
         self._adviser.note(request)
+        self._offsets.note_report(request.worker, request.step_offset)
         if decided := early_end.note_report(self.membership, request):
             self._commit()
             self._emit("ended_early", decided)
@@ -654,6 +667,8 @@ class Coordinator:
             self._request_restore(request.run_id)
         self.membership.leave(request, self._clock.now())
         self._complete_rounds()
+        if request.effort is not None and request.effort.rounds:
+            self._offsets.note_leave(request.worker, request.effort.rounds)
         return Accepted(revision=self.membership.revision)
 
     async def _drain(self, request: DismissRequest, context: Any) -> Dismissed:

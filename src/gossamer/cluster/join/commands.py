@@ -43,6 +43,8 @@ class SiteCommand:
     # "train" and "over"
     rounds_completed: int = 0
     steps_completed: int = 0
+    step_offset: int | None = None
+    worker: int = 0
     share_of_run: float | None = None
     schedule: dict[str, Any] | None = None
     moments: Sequence[Form] | None = None

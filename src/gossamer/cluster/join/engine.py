@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.evaluation import (
     Evaluate,
@@ -22,6 +23,7 @@ from gossamer.cluster.join.evaluation import (
     sum_and_count,
 )
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
+from gossamer.cluster.join.hyperparameters import Hyperparameters, overruled_warning
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import (
@@ -85,6 +87,10 @@ class UserEngine:
     """Set before the first step, on all processes of a site."""
     share_of_run: float | None = None
     """Of the tokens that end the run, as of this turn; None if rounds end it."""
+    step_offset: int | None = None
+    """See `gossamer.cluster.changes.step_offset`; known once the worker has a state."""
+    on_changes: Callable[[Changes], object] | None = None
+    """Announces the program's changed hyperparameters; set on a site's rank 0."""
     ranks_per_batch = 1
     """Processes of the site that train on the same batch; known from `begin` on."""
 
@@ -105,6 +111,7 @@ class UserEngine:
         self._predict = predict
         self.optimizer = optimizer
         self._schedule = None if schedule is None else PacedSchedule(schedule)
+        self._program = None if optimizer is None else Hyperparameters(optimizer, self._schedule)
         self.drift = DriftCheck(optimizer, self._schedule)
         self._tokens = TokenCheck()
         self.values = self._values_type(model, master_weights, site, state_on)
@@ -515,13 +522,15 @@ class UserEngine:
         self._method_is_new = False
         if isinstance(asked, Asked) and asked.what != "train":
             return replace(command, slots=asked.slots, to_write=asked.to_write)
-        is_new = self._schedule is not None and replica.schedule is not self._own_schedule
+        is_new = self._program is not None and replica.schedule is not self._own_schedule
         command = replace(
             command,
             rounds_completed=self.count_rounds(),
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
             schedule=replica.schedule if is_new else None,
+            worker=replica.worker,
+            step_offset=self.step_offset,
             moments=None if self._moments is None else self._moments.forms(),
         )
         if isinstance(asked, EndOfPart):
@@ -543,10 +552,36 @@ class UserEngine:
             given = {name: to_host(value) for name, value in self._moments.taken().items()}
             self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
             self.optimizer.move_points()  # from the weights that they were saved with
-        if self._schedule is not None and command.schedule is not None:
-            self._schedule.load(command.schedule, command.steps_completed)
-            self._own_schedule = self.replica.schedule
+        self.step_offset = command.step_offset
+        if command.schedule is not None:
+            self._load_schedule(command.schedule, command)
         self._follow_run(command)
+
+    def _load_schedule(self, given: dict[str, Any], command: SiteCommand) -> None:
+        """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
+        assert self._program is not None
+        self._own_schedule = self.replica.schedule
+        if self._schedule is not None and "schedulers" in given:
+            self._schedule.load(given, command.steps_completed)
+        if given.get("worker", command.worker) != command.worker:
+            if overruled := self._program.follow(given.get("program")):
+                self._warnings.append(overruled_warning(overruled))
+        elif changes := self._program.resume(given.get("program")):
+            self._own_steps = command.steps_completed  # the rate may jump: no `rate_warning`
+            if command.what == "train" and self.on_changes is not None:
+                self.on_changes(changes)
+        length, share = self.length, command.share_of_run
+        if self._schedule is not None and length is not None and share is not None:
+            now = [length.tokens, length.num_steps]
+            if given.get("length", now) != now:  # the position may be an earlier one
+                self._schedule.replay(int(share * length.num_steps))
+
+    def _schedule_state(self) -> dict[str, Any]:
+        assert self._program is not None
+        state = {} if self._schedule is None else self._schedule.state()
+        if self.length is not None:
+            state["length"] = [self.length.tokens, self.length.num_steps]
+        return state | {"worker": self.replica.worker, "program": self._program.state()}
 
     def _follow_run(self, command: SiteCommand) -> None:
         """Bring the schedule to the run's position, which is not always the loop's own count."""
@@ -630,8 +665,8 @@ class UserEngine:
         self._behind -= wanted
         if slots is None and self._kept is not None:
             self.replica.kept = self._own_kept = self._kept.take()
-        if slots is None and self._schedule is not None:
-            self.replica.schedule = self._own_schedule = self._schedule.state()
+        if slots is None and self._program is not None:
+            self.replica.schedule = self._own_schedule = self._schedule_state()
 
     def _watch(self, slots: set[int]) -> None:
         """Begin a check for overwritten weights with these slots, unless one of others is open."""

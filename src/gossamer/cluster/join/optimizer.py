@@ -396,8 +396,8 @@ class UserSchedule:
     def state(self) -> dict[str, Any]:
         """Return the plain values as JSON; functions and the like are not sent."""
         groups = [{name: g[name] for name in SCHEDULED if name in g} for g in self._groups()]
-        states = [_plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
-        return {"schedulers": states, "groups": _plain_part(groups)}
+        states = [plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
+        return {"schedulers": states, "groups": plain_part(groups)}
 
     def load(self, given: Mapping[str, Any]) -> None:
         """Load what `state` has returned on another worker.
@@ -422,20 +422,20 @@ class UserSchedule:
                     group[name] = _merged(own, value)
 
 
-def _plain_part(value: Any) -> Any:
+def plain_part(value: Any) -> Any:
     """Return the parts of a nested value that JSON can hold; None replaces others in a list."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return value.item()
     if isinstance(value, list | tuple):
-        return [_plain_part(part) for part in value]
+        return [plain_part(part) for part in value]
     if isinstance(value, Mapping):
-        named = {key: _plain_part(part) for key, part in value.items() if isinstance(key, str)}
+        named = {key: plain_part(part) for key, part in value.items() if isinstance(key, str)}
         return {key: part for key, part in named.items() if part is not None}
     return value if is_plain(value) else None
 
 
 def _merged(own: Any, given: Any) -> Any:
-    """Return `own` with the values in `given`, a result of `_plain_part` on another worker."""
+    """Return `own` with the values in `given`, a result of `plain_part` on another worker."""
     if isinstance(own, Mapping) and isinstance(given, Mapping):
         if not given:  # of another kind, such as the counts of `MultiStepLR`
             return own

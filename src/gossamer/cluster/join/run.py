@@ -647,11 +647,29 @@ class Run:
 
     @property
     def num_steps(self) -> int:
-        """Rounds times inner steps, the length for learning-rate schedules; known before `with`.
+        """The steps of all rounds, the length for learning-rate schedules; known before `with`.
 
         A worker does fewer if its method skips steps, and any number if `tokens` end the run.
         """
-        return self.num_rounds * self._options.method.inner_steps
+        offset = self._own.step_offset if self._is_inside or self._has_left else None
+        if offset is None:
+            return self._planned_steps
+        return self.num_rounds * self._options.method.inner_steps + offset
+
+    @property
+    def _planned_steps(self) -> int:
+        """`num_steps` as the coordinator knows it, before this worker has a state."""
+        return self.num_rounds * self._options.method.inner_steps + self._reservation().step_offset
+
+    def _set_step_offset(self, offset: int) -> None:
+        self._own.step_offset = offset
+        if self.num_steps != self._planned_steps:
+            message = (
+                f"as inner_steps has changed, `run.num_steps` is {self.num_steps}, and not "
+                f"{self._planned_steps} as before `with`; if the schedule was made for that, stop "
+                f"the run and start it again"
+            )
+            self._options.events("warning", {"message": message})
 
     @property
     def tokens(self) -> float | None:
@@ -804,6 +822,8 @@ class Run:
                 journal=True,
             )
             self._signals.forward_to(self._process)
+            self._process.on_step_offset = self._set_step_offset
+            self._own.on_changes = partial(self._loop.call_soon_threadsafe, self._process.announce)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
             self._own.copying = partial(progress.working, "copying its model", is_awaited=True)

@@ -8,6 +8,7 @@ step undone. Stepping works for every kind, also those that derive a rate from t
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.run_length import RunLength
+from gossamer.errors import ConfigError
 
 DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
 
@@ -43,12 +45,13 @@ class PacedSchedule:
 
     def __init__(self, schedule: UserSchedule) -> None:
         self._schedule = schedule
-        self._schedulers = list(schedulers_in(schedule.schedulers))
+        self.schedulers = list(schedulers_in(schedule.schedulers))
         self._position = 0
         self._num_steps = 0  # that loops have done with this schedule, here or at a donor
-        self._calls = [0] * len(self._schedulers)  # of each one's `step` by these loops
+        self._calls = [0] * len(self.schedulers)  # of each one's `step` by these loops
         self._counts = self._read_counts()  # when the turn began
         self._before: dict[str, Any] | None = None  # the state then, if the turn may be undone
+        self._first = schedule.state(), self._counts  # as the program has made it
 
     def state(self) -> dict[str, Any]:
         """Return `UserSchedule.state`, with the position."""
@@ -63,6 +66,36 @@ class PacedSchedule:
         if len(pace["calls"]) == len(self._calls):
             self._num_steps, self._calls = pace.get("steps", 0), list(pace["calls"])
         self._before = None
+
+    def replay(self, position: int | None = None) -> bool:
+        """Step the schedulers from how the program has made them to where they are, or `position`.
+
+        Returns False, and does nothing, if one does not go by a count, or was made further on.
+        Raises `ConfigError` for one that ends before.
+        """
+        state, firsts = self._first
+        back = 0 if position is None else self._position - position
+        each = zip(self._read_counts(), firsts, self._paces(), strict=True)
+        steps = [count - first - back * pace for count, first, pace in each]
+        if min(steps, default=0) < 0 or any(
+            count_of(own) is None or isinstance(own, ReduceLROnPlateau) for own in self.schedulers
+        ):
+            return False
+        self._schedule.load(state)
+        self._position -= back
+        try:
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", message=r".*optimizer\.step\(\)")
+                for step in range(max(steps, default=0)):
+                    for scheduler, count in zip(self.schedulers, steps, strict=True):
+                        if step < count:
+                            scheduler.step()
+        except ValueError as error:
+            raise ConfigError(
+                f"scheduler: it cannot reach the run's step {self._position}; make it for "
+                f"`run.num_steps` ({error})"
+            ) from None
+        return True
 
     def begin_turn(self, *, may_undo: bool) -> None:
         """Note the schedulers' state before the loop's next steps."""
@@ -89,7 +122,7 @@ class PacedSchedule:
         self._before = None
         while self._position < position:
             self._position += 1
-            for scheduler, pace in zip(self._schedulers, paces, strict=True):
+            for scheduler, pace in zip(self.schedulers, paces, strict=True):
                 for _ in range(pace):
                     scheduler.step()
         return True
@@ -98,18 +131,18 @@ class PacedSchedule:
         """Return the names of the schedulers that go by a count, and cannot be moved."""
         return [
             type(scheduler).__name__
-            for scheduler, pace in zip(self._schedulers, self._paces(), strict=True)
+            for scheduler, pace in zip(self.schedulers, self._paces(), strict=True)
             if not pace and not isinstance(scheduler, ReduceLROnPlateau)
         ]
 
     def _read_counts(self) -> list[int]:
-        return [count_of(scheduler) or 0 for scheduler in self._schedulers]
+        return [count_of(scheduler) or 0 for scheduler in self.schedulers]
 
     def _paces(self) -> list[int]:
         """Return each scheduler's steps in a step of the loop; a `GradScaler` leaves some out."""
         return [
             0 if isinstance(own, ReduceLROnPlateau) else round(calls / max(1, self._num_steps))
-            for own, calls in zip(self._schedulers, self._calls, strict=True)
+            for own, calls in zip(self.schedulers, self._calls, strict=True)
         ]
 
 

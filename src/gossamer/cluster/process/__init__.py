@@ -3,6 +3,7 @@
 - `base`: what both share: the transport, the connection to the coordinator, start and end.
 - `worker`, `syncer`: checkpoints, reports and results of each role.
 - `user_worker`, `user_syncer`, `user_learners`: what differs for users' own loops.
+- `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.
 - `rate_log`: the rates achieved from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.

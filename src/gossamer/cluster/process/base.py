@@ -13,7 +13,6 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -23,6 +22,7 @@ from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
+from gossamer.cluster.process.continuing import method_in, with_defaults_of
 from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
@@ -30,7 +30,7 @@ from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, pri
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
-from gossamer.cluster.storage.folder_settings import changed_default_warning, restart_warning
+from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import read_summary, supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
@@ -45,7 +45,7 @@ from gossamer.membership.records import Offer
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
-from gossamer.migrations.defaults import with_former_defaults
+from gossamer.methods.gasloc_first import waits_for_slow_links
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.participant import Participant
@@ -338,9 +338,7 @@ class Process(Participant):
         link = self._link
         self.run_id = status.run_id
         self.job = with_outer_of_run(self._given_job, status)
-        method = with_former_defaults(self.job.method, status.former_defaults)
-        if method is not self.job.method:
-            self.job = replace(self.job, method=method)  # type: ignore[type-var]  # a dataclass
+        self.job = with_defaults_of(self.job, status.former_defaults)
         self._take_peer_id(status)
         parameters = self._replica.parameters
         self._transport = GrpcTransport(
@@ -428,9 +426,19 @@ class Process(Participant):
             with suppress(OSError):  # it is tried again before anything depends on it
                 self._keeper.record(self._newest_view())
 
+    def _settle_job(self, offer: Offer) -> None:
+        """Keep the former defaults of the checkpoints, which a coordinator may have lost."""
+        if self._checkpoints is None:
+            return
+        if offer.numbers:
+            newest = self._checkpoints.about(max(offer.numbers))
+            self.job = with_defaults_of(self.job, method_in(newest, self.job))
+        self._checkpoints.settings = self.job.configuration
+
     async def _join(self) -> None:
         offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
         keeper = self._keeper
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._settle_job, offer)
         reply = await self._client.join(
             address=self._link.advertise or self._address,
             configuration=self.job.configuration,
@@ -468,13 +476,10 @@ class Process(Participant):
             known = self._runs_home, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
                 self._warn(warning)
-        if self.root and entry.start == "checkpoint":
-            comparisons = [partial(changed_default_warning, self.root, self.job.configuration)]
-            if is_auto(self._given_job.method):
-                comparisons.append(partial(changed_outer_warning, self.job, self.root))
-            for compare in comparisons:
-                if warning := await self._in_thread("reading its earlier settings", compare):
-                    self._warn(warning)
+        if self.root and entry.start == "checkpoint" and is_auto(self._given_job.method):
+            compare = partial(changed_outer_warning, self.job, self.root)
+            if warning := await self._in_thread("reading its earlier settings", compare):
+                self._warn(warning)
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:
@@ -508,7 +513,7 @@ class Process(Participant):
             "norms_by_blocks": Engine.norms_by_blocks,
             "compares_buffers": True,
             "bounds_predictions": ctx.bounds_predictions,
-            "overlaps_slow_links": True,
+            "overlaps_slow_links": not waits_for_slow_links(self.job.method),
         }
         return self._tape.part({**entry, **about, **ways})
 

@@ -40,6 +40,6 @@ def changed_outer_warning(job: Work, folder: Path) -> str | None:
     if before in (None, now):
         return None
     return (
-        f"this run had {before}, and its new coordinator has {now}; to keep the former, start the "
-        f"coordinator with them and a new --store"
+        f"this run had {before}, and its new coordinator has {now}; to keep the former, stop the "
+        f"run, and start the coordinator with them"
     )

@@ -8,18 +8,21 @@ its round and saves it, which needs no coordinator.
 from __future__ import annotations
 
 import asyncio
+import logging
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
@@ -53,6 +56,7 @@ from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, p
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
+from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.run_files import FINAL, round_name, worker_name
 
 CLOSE_GRACE_S = 2.0
@@ -109,6 +113,9 @@ class WorkerProcess(Process, Worker):
         self._journal: Journal | None = None
         self._method = job.method
         self._moments = job.moments
+        self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
+        self._step_offset: int | None = None
+        self.on_step_offset: Callable[[int], None] = lambda _: None
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
         self._moments_of: int | None = None  # round of the checkpoint that gave its moments
@@ -225,6 +232,33 @@ class WorkerProcess(Process, Worker):
             self._copies.bring_back(is_needed=not self._others_train, damaged=damaged)
         return self._checkpoints.offer()
 
+    def _settle_job(self, offer: Offer) -> None:
+        super()._settle_job(offer)
+        self._method = self.job.method
+        if offer.numbers:
+            check_fragments(self.job, self._changes_since(max(offer.numbers)), self._replica.layout)
+
+    def _changes_since(self, round_index: int) -> Changes:
+        assert self._checkpoints is not None
+        return changes_since(self._checkpoints.about(round_index), self._checkpoints.root, self.job)
+
+    def announce(self, changes: Changes, *, are_shared: bool = False) -> None:
+        """Report settings that apply since this worker's entry; one worker records shared ones."""
+        first = min(self._newest_view().running_workers(), default=self.peer_id)
+        records = not are_shared or first == self.peer_id
+        if records:
+            self._emit("settings_changed", {"round": self._entered.round, "changes": changes})
+        if not records or not isinstance(self._engine, Engine):  # a program prints no events
+            logging.getLogger(__name__).warning("%s", changes_line(self._entered.round, changes))
+
+    def _count_steps_from(self, state: MethodState) -> None:
+        """Let schedules end with the run's last step, also if H has changed."""
+        done = state.rounds_completed, self._replica.steps_completed
+        self._step_offset = step_offset(self.job.configuration, *done)
+        self.on_step_offset(self._step_offset)
+        if isinstance(self._engine, Engine):
+            self._engine.step_offset = self._step_offset
+
     async def _entry(self) -> Entry:
         entry = await super()._entry()
         self._rollbacks = self._newest_view().rollbacks_until(entry.generation)
@@ -282,6 +316,7 @@ class WorkerProcess(Process, Worker):
                 effort=progress.effort(),
                 sums=progress.sums,
                 size=size,
+                step_offset=self._step_offset,
                 **self._rates.for_report(),
             )
             await self._send(standing)
@@ -314,10 +349,14 @@ class WorkerProcess(Process, Worker):
     async def _run_method(self, state: MethodState) -> None:
         self.progress.start_clock()
         self.progress.starting = True
+        self._count_steps_from(state)
         assert self._ctx is not None
         self._remove_stale_result(state)
         with self._taped(
-            self._ctx, moments_of=self._moments_of, skipped_steps=self._replica.skipped_steps
+            self._ctx,
+            moments_of=self._moments_of,
+            skipped_steps=self._replica.skipped_steps,
+            step_offset=self._step_offset,
         ):
             try:
                 await super()._run_method(state)
@@ -390,6 +429,7 @@ class WorkerProcess(Process, Worker):
             if not checkpoints.verify(round_index):  # the coordinator's store may be old
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
             state = checkpoints.load(round_index, replica, self.job.method.init(replica))
+            self._changes = self._changes_since(round_index)
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
             if isinstance(self._engine, StatefulEngine):
                 self._engine.load_user_state(self._data_of(round_index))
@@ -494,6 +534,9 @@ class WorkerProcess(Process, Worker):
             **progress.totals(),
         }
         self._report_boundary(fields)
+        if self._changes:
+            self.announce(self._changes, are_shared=True)
+            self._changes = {}
         if is_last:
             done = await self._end_in_order(state)
             if self._checkpoints is not None:

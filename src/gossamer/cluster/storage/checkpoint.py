@@ -159,6 +159,7 @@ class Checkpoints:
         self.run_id = run_id
         self._warn = warn
         self.retention = Retention(self.kept)
+        self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
         self.generation = 0  # of those that are saved from now on
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
         self._unverified: set[int] = set()  # whose `state.json` alone was read
@@ -237,6 +238,10 @@ class Checkpoints:
             return document, tensors
         scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
         return document | {"state": scalars}, named
+
+    def about(self, number: int) -> Mapping[str, Any]:
+        """Return the document of a valid checkpoint."""
+        return self._documents.get(number) or self._document(number)
 
     def offer(self) -> Offer:
         """Return the valid checkpoints of the newest generation."""
@@ -329,6 +334,7 @@ class Checkpoints:
             "schema_version": SCHEMA_VERSION,
             "run_id": self.run_id,
             **self._marks(number),
+            "settings": self.settings,
             **document,
         }
         try:

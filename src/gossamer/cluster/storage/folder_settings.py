@@ -29,12 +29,13 @@ class FolderSettings(NamedTuple):
     recipe: dict[str, Any] | None = None
 
 
-def settings_in(folder: Path) -> FolderSettings | None:
+def settings_in(folder: Path, *, reads_whole_tape: bool = False) -> FolderSettings | None:
     """Return the newest settings in a process's journal, or else on its tape; None without both."""
     for event in reversed(list(_lines_with(folder / METRICS, b'"settings"'))):
         if event.get("kind") == "start":
             return FolderSettings(event["settings"], event.get("recipe") or None)
-    for line in _lines_with(folder / TAPE, b'{"process"'):  # the first will do: a tape is long
+    lines = _lines_with(folder / TAPE, b'{"process"')  # mostly the first will do: a tape is long
+    for line in reversed(list(lines)) if reads_whole_tape else lines:
         return FolderSettings(line["process"]["configuration"])
     return None
 
@@ -77,19 +78,6 @@ def restart_warning(
         f"this run starts from round 0, but {run} has {what}{more}. To resume from them, stop all "
         f"processes, and start them again: the coordinator with a new --store, and the others with "
         f"{option.format(run)} and the indices that they had"
-    )
-
-
-def changed_default_warning(folder: Path, configuration: Mapping[str, Any]) -> str | None:
-    """Return a warning if a folder's run had a former default that its coordinator has lost."""
-    recorded = settings_in(folder)
-    former = former_defaults_in(recorded.configuration["method"] if recorded else None)
-    lost = [f"{k}={v}" for k, v in former.items() if configuration["method"].get(k) is None]
-    if not lost:
-        return None
-    return (
-        f"this run had {','.join(lost)}, and goes on without, as its coordinator has a new store. "
-        f"To keep that, add it to the method, and start all processes again, with a new --store"
     )
 
 

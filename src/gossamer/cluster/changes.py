@@ -1,0 +1,109 @@
+"""The rule for which settings may change when a stopped or finished run continues.
+
+It compares two configurations (`Job.configuration`), for the coordinator and for the launchers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from gossamer.errors import ConfigError
+
+Changes = dict[str, list[Any]]
+"""The old and the new value, by dotted key."""
+
+MAY_CHANGE = (
+    "method.inner_steps",
+    "method.outer_learning_rate",
+    "method.outer_momentum",
+    "method.codec",
+    "method.codec_down",
+    "method.error_feedback",
+    "method.norm_ratio_max",
+    "method.update_guard",
+    "train.rounds",
+    "train.tokens",
+    "train.workers",
+    "train.learning_rate",
+    "train.schedule",
+    "train.schedule_steps",
+    "train.warmup_steps",
+    "train.final_learning_rate",
+    "train.weight_decay",
+    "train.beta1",
+    "train.beta2",
+    "train.epsilon",
+    "train.clip_norm",
+    "network.deadline",
+    "network.keepalive",
+)
+
+ANY_INNER_STEPS = (
+    "diloco",
+    "local_sgd",
+    "factored_gossip",
+    "gasloc",
+    "decoupled_diloco",
+    "local_mixvr",
+)
+"""Methods that count H steps in each round, and derive nothing from round times H."""
+
+_RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
+
+
+def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str = "") -> Changes:
+    """Return the settings in which two configurations differ; another name comes first."""
+    changes: Changes = {}
+    for key in sorted({*old, *new}, key=lambda key: (key != "name", key)):
+        before, after = old.get(key), new.get(key)
+        if isinstance(before, Mapping) and isinstance(after, Mapping):
+            changes |= changes_between(before, after, f"{prefix}{key}.")
+        elif before != after:
+            changes[_RECIPE_KEYS.get(prefix + key, prefix + key)] = [before, after]
+    return changes
+
+
+def check_changes(
+    old: Mapping[str, Any], new: Mapping[str, Any], *, has_syncers: bool, is_finished: bool
+) -> None:
+    """Raise `ConfigError`, with the setting's name, unless a run can continue with `new`."""
+    changes = changes_between(old, new)
+    for key, (before, after) in changes.items():
+        if reason := _obstacle(key, old, new, has_syncers=has_syncers):
+            raise ConfigError(f"{key} was {before!r} and is now {after!r}, and {reason}")
+    if is_finished and "train.rounds" not in changes:
+        for key, (before, after) in changes.items():
+            if not key.startswith("network.") and key != "train.workers":
+                raise ConfigError(
+                    f"{key} was {before!r} and is now {after!r}, which has no effect without more "
+                    f"rounds, as the run has finished"
+                )
+
+
+def _obstacle(
+    key: str, old: Mapping[str, Any], new: Mapping[str, Any], *, has_syncers: bool
+) -> str | None:
+    """Return why a setting cannot change; None if it can."""
+    if key == "method.fragments" and old["method"]["name"] == "decoupled_diloco":
+        # Its default depends on H. Workers check that it is the number that the run has.
+        return None
+    if key not in MAY_CHANGE:
+        return f"only these may change: {', '.join(MAY_CHANGE)}"
+    if key == "train.workers" and has_syncers:
+        return "a run with syncers can only be resumed with as many workers as it had"
+    if key == "train.tokens" and None in (old["train"].get("tokens"), new["train"].get("tokens")):
+        return "a run ends either by tokens or by rounds, as it began"
+    if key == "method.inner_steps" and old["method"].get("name") not in ANY_INNER_STEPS:
+        return f"that can only change with {', '.join(ANY_INNER_STEPS)}"
+    if key == "method.inner_steps" and old["method"].get("schedule") == "theory":
+        return 'schedule = "theory" derives its weights from rounds of equal length'
+    return None
+
+
+def step_offset(configuration: Mapping[str, Any], rounds: int, steps: int) -> int:
+    """Return by how many steps a worker is ahead of rounds times H, as H was once another."""
+    method = configuration["method"]
+    if method["name"] not in ANY_INNER_STEPS or configuration["train"].get("tokens"):
+        return 0
+    return steps - rounds * int(method["inner_steps"])

@@ -1,0 +1,55 @@
+"""Compares a process's job with the settings with which its checkpoints were written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.changes import MAY_CHANGE, Changes, changes_between
+from gossamer.cluster.job import Work
+from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.errors import ConfigError
+from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.migrations.defaults import as_released, with_former_defaults
+from gossamer.training.layout import ParameterLayout
+
+
+def with_defaults_of(job: Work, stored: Mapping[str, Any]) -> Work:
+    """Return `job` with the former defaults in a stored method's settings."""
+    method = with_former_defaults(job.method, stored)
+    return job if method is job.method else replace(job, method=method)  # type: ignore[type-var]
+
+
+def method_in(checkpoint: Mapping[str, Any], job: Work) -> Mapping[str, Any]:
+    """Return the method's settings in a checkpoint's document; those up to 0.3.0 have none."""
+    if "settings" not in checkpoint:
+        return as_released(job.method.identity())
+    return dict(checkpoint["settings"].get("method", {}))
+
+
+def changes_since(checkpoint: Mapping[str, Any], folder: Path, job: Work) -> Changes:
+    """Return the settings that have changed since a checkpoint in a process's folder."""
+    if "settings" in checkpoint:
+        return changes_between(checkpoint["settings"] or job.configuration, job.configuration)
+    recorded = settings_in(folder, reads_whole_tape=True)
+    changes = changes_between(recorded.configuration, job.configuration) if recorded else {}
+    # Earlier releases lacked some settings, and had other names for some.
+    return {key: pair for key, pair in changes.items() if key in MAY_CHANGE and None not in pair}
+
+
+def check_fragments(job: Work, changes: Changes, layout: ParameterLayout) -> None:
+    """Raise `ConfigError` if the changes would cut the model into other fragments."""
+    method = job.method
+    names = [name for name in ("inner_steps", "fragments") if f"method.{name}" in changes]
+    if not names or not isinstance(method, DecoupledDiLoCo):
+        return
+    former = method.model_copy(update={name: changes[f"method.{name}"][0] for name in names})
+    before, now = len(former.cut(layout)), len(method.cut(layout))
+    if before != now:
+        raise ConfigError(
+            f"method.{names[-1]} = {getattr(method, names[-1])} gives {now} fragments, and the "
+            f"run's checkpoints have {before}; set method.fragments = {before} for all processes, "
+            f"with at least as many inner steps"
+        )
