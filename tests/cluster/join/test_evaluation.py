@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -140,3 +143,67 @@ def test_a_sketch_keeps_the_norm_of_a_vector_with_unequal_layers() -> None:
 def test_another_result_of_evaluate_is_refused(returned: object) -> None:
     with pytest.raises(gm.ConfigError, match="loss_sum, count"):
         sum_and_count(returned)
+
+
+class Straggler(Loop):
+    """A site that stands still after its third round, until the run's end is decided."""
+
+    def closure(self) -> Any:
+        process: Any = self.run._process
+        while self.run.rounds_completed == 3 and process._last_round == self.run.num_rounds:
+            with self.run.busy("straggling", at_most=PATIENCE_S):
+                time.sleep(0.05)
+        return super().closure()
+
+
+def test_a_slow_learner_does_not_catch_up_before_an_early_end(tmp_path: Path) -> None:
+    loops = [Straggler(METHODS[3], 0), Loop(METHODS[3], 1, ends_at=10)]
+    together(tmp_path, loops, 10_000, 3)
+    assert loops[0].run.rounds_completed <= 4 and loops[1].run.rounds_completed == 30
+    assert torch.equal(loops[0].weights(), loops[1].weights())
+
+
+SHARDED = """
+import os, sys, torch, torch.distributed as dist, gossamer as gm
+from torch.distributed.fsdp import fully_shard
+children = [os.fork()]
+children += [os.fork()] if children[0] else []
+index = sum(map(bool, children))  # 0 and 1 are a site, 2 is alone
+model, site, found = torch.nn.Linear(101, 51), None, []
+if index < 2:
+    dist.init_process_group("gloo", f"file://{sys.argv[2]}", rank=index, world_size=2)
+    fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
+    site = dist.group.WORLD
+optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+predict = lambda model: model(torch.ones(3, 101))
+with gm.join(
+    sys.argv[1], method=gm.FactoredGossip(inner_steps=4), model=model, optimizer=optimizer,
+    site=site, worker=index // 2, predict=predict,
+    evaluate=lambda model: (predict(model).sum(), 3 + index),
+    events=lambda kind, fields: kind == "held_out" and found.append(fields),
+) as run:
+    while not run.over:
+        optimizer.zero_grad()
+        model(torch.full((2, 101), 1.0 + index)).square().mean().backward()
+        optimizer.step()
+        if site and run.rounds_completed == 2:
+            run.end_early()
+        run.step()
+total = predict(model).sum().item()
+assert index or (found[-1]["loss_sum"], found[-1]["count"]) == (2 * total, 7), found
+os._exit(index == 2 and any(os.waitpid(child, 0)[1] for child in children))
+"""
+
+
+@pytest.mark.processes
+def test_a_sharded_site_is_evaluated_and_compared_with_a_plain_one(tmp_path: Path) -> None:
+    events = Events(list)
+    with with_syncers(tmp_path, METHODS[1], 2, 50, measure_every=2, listener=events) as (
+        address,
+        _,
+    ):
+        command = [sys.executable, "-c", SHARDED, address, str(tmp_path / "store")]
+        subprocess.run(command, check=True, timeout=PATIENCE_S)
+    # Samples of different weights would be about 34 apart, twice the squared norm.
+    assert events["disagreement"][0]["l2"] < 0.01 and events["disagreement"][0]["js"] < 0.01
+    assert events["ended_early"][0]["worker"] == 0
