@@ -183,7 +183,7 @@ def test_each_measured_round_leaves_a_checkpoint(
 def test_processes_are_started_one_by_one_with_any_new_recipe(
     folder: Path, kind: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """They cannot measure, and the coordinator says so."""
+    """They cannot evaluate each other's models, and the coordinator says so."""
     assert command("init", "new", "--kind", kind) == 0
     prepare_process(folder / "new.toml", [], out=folder / "runs")
     _coordinated(folder / "new.toml", None, None, None, [])

@@ -80,7 +80,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "faults.slow_factor": (3, SIMULATED),
     "faults.mean_downtime": ("1s", SIMULATED),
     "faults.rejoin_moments": ("reset", EVERYWHERE),
-    "measure.every": (2, LAUNCHED),
+    "measure.every": (2, EVERYWHERE),
     "measure.workers": (True, LAUNCHED),
     "measure.samples": (1, LAUNCHED),
     "measure.inner_consensus": (True, SIMULATED),

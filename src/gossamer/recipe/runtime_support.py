@@ -76,13 +76,13 @@ def unplayed(recipe: Recipe) -> str | None:
 
 
 def unmeasured(recipe: Recipe) -> str | None:
-    """Return a note if processes are started one by one, and nobody evaluates; or None."""
-    measure = recipe.measure
-    if not (measure.samples or measure.workers or measure.every):
+    """Return a note of the measurements that processes started one by one lack; or None."""
+    named = [f"measure.{key}" for key in ("samples", "workers") if getattr(recipe.measure, key)]
+    if not named:
         return None
     return (
-        "this run is not evaluated: [measure] needs `gossamer launch`, which has the "
-        "checkpoints of all workers in one folder"
+        f"this run ignores {_listed(named)}: only `gossamer launch` has the checkpoints of all "
+        f"workers in one folder. Each worker evaluates its own model"
     )
 
 
