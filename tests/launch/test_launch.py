@@ -186,8 +186,8 @@ def test_processes_are_started_one_by_one_with_any_new_recipe(
     """They cannot evaluate each other's models, and the coordinator says so."""
     assert command("init", "new", "--kind", kind) == 0
     prepare_process(folder / "new.toml", [], out=folder / "runs")
-    _coordinated(folder / "new.toml", None, None, None, [])
-    assert "this run is not evaluated: [measure] need" in capsys.readouterr().err
+    _coordinated(folder / "new.toml", None, None, None, ["measure.workers=true"])
+    assert "measure.workers: only `gossamer launch`" in capsys.readouterr().err
 
 
 def test_a_coordinator_without_a_recipe_is_told_nothing_that_it_would_ignore() -> None:

@@ -97,7 +97,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "run.world": ("cluster", EVERYWHERE),
     "run.numerics": ("none", SIMULATED),
     "run.batched": (True, SIMULATED),
-    "run.track": (["tensorboard"], LAUNCHED),
+    "run.track": (["tensorboard"], EVERYWHERE),
     "run.play": (True, REAL),
     "run.checkpoint_every": (2, EVERYWHERE),
     "run.threads": (1, EVERYWHERE),

@@ -157,9 +157,10 @@ class Straggler(Loop):
 
 
 def test_a_slow_learner_does_not_catch_up_before_an_early_end(tmp_path: Path) -> None:
-    loops = [Straggler(METHODS[3], 0), Loop(METHODS[3], 1, ends_at=10)]
+    loops = [Straggler(METHODS[3], 0), Loop(METHODS[3], 1, ends_at=4)]
     together(tmp_path, loops, 10_000, 3)
-    assert loops[0].run.rounds_completed <= 4 and loops[1].run.rounds_completed == 30
+    assert not loops[0].run.summary["retries"] and not loops[1].run.summary["retries"]
+    assert loops[0].run.rounds_completed <= 4 and loops[1].run.rounds_completed == 12
     assert torch.equal(loops[0].weights(), loops[1].weights())
 
 
