@@ -6,6 +6,8 @@ RUN/worker-NNN/round-NNNNNN/        a checkpoint of a worker in a cluster
 RUN/worker-NNN/final.safetensors    the worker's model after the last round
 RUN/worker-NNN/summary.json         the figures of the finished worker
 RUN/syncer-NNN/                     a syncer's checkpoints and summary
+RUN/syncer-NNN/round-NNNNNN/        a merge that it keeps for rollbacks
+RUN/*/rollbacks.json                the run's rollbacks; abandoned-generation-N/ has what they undid
 
 Stored runs have these names, so a change needs a migration.
 """
