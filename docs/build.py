@@ -10,6 +10,7 @@ build fails for a link that leads nowhere. Neither building nor reading the site
 from __future__ import annotations
 
 import contextlib
+import inspect
 import io
 import json
 import re
@@ -24,6 +25,7 @@ from typing import Any
 import tomli_w
 
 import gossamer as gm
+from gossamer import events
 from gossamer.cli import run
 from gossamer.methods import METHODS, PRESETS
 from gossamer.settings import Settings
@@ -121,6 +123,7 @@ def reference() -> dict[str, str]:
     recipe = ["# Recipe\n", fenced(printed("recipe", "--reference"), "toml")]
     pages = {
         f"{REFERENCE}/command-line.md": [command_line.stdout],
+        f"{REFERENCE}/events.md": events_page(),
         f"{REFERENCE}/python.md": python_page(),
         f"{REFERENCE}/recipe.md": recipe,
         f"{METHOD_PAGES}/index.md": methods_page(),
@@ -164,6 +167,22 @@ def python_page() -> Iterator[str]:
         yield from (f"::: {name}{options}\n" for name in names)
     yield "## Methods\n"
     yield from table(("class", "settings and explanation"), methods)
+
+
+def events_page() -> Iterator[str]:
+    """Yield the page of the kinds of events, and of the summary."""
+    yield f"# Events\n\n{prose(inspect.getdoc(events) or '')}\n"
+    titles: dict[type, str] = {events.Carried: "In files", events.Summary: "Summary"}
+    for declared in events.KINDS.values():
+        titles[declared] = ", ".join(f"`{k}`" for k, own in events.KINDS.items() if own is declared)
+    for declared, title in titles.items():
+        yield f"## {title}\n\n{prose(inspect.getdoc(declared) or '')}\n"
+        rows = []
+        for name, annotation in declared.__annotations__.items():
+            text = re.sub(r"NotRequired\[(.*)\]", r"\1, optional", annotation.__forward_arg__)
+            rows.append((f"`{name}`", prose(text.replace("|", "or"))))
+        yield from table(("field", "type"), rows)
+        yield ""
 
 
 def methods_page() -> Iterator[str]:

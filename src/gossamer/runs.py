@@ -18,7 +18,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method, training_of
 from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
-from gossamer.report.records import Record, differing_settings, read_records, table_rows
+from gossamer.report.records import Record, differing_settings, read_records, table_rows, whole_runs
 from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
 from gossamer.sim import simulate as simulator
 from gossamer.sim.checkpoint import saved_history
@@ -209,6 +209,11 @@ class Runs(Sequence[Record]):
 
     def __iter__(self) -> Iterator[Record]:
         return iter(self._records)
+
+    @property
+    def runs(self) -> Runs:
+        """Return whole runs, where this has an entry for each worker, as for `gm.join`."""
+        return Runs(whole_runs(self._records))
 
     def table(self) -> DataFrame:
         """Return a pandas table with a row for each run: its summary, and how its settings differ.

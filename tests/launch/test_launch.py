@@ -26,7 +26,6 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import write_final
-from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.comm.context import MethodState
 from gossamer.commands.init import KINDS
 from gossamer.commands.launch import _as_launched
@@ -225,59 +224,6 @@ def test_the_shipped_recipe_is_a_cluster_run() -> None:
     assert recipe.run.world == "cluster" and line_of(recipe, None) == (12.5e6, 0.015)
     assert line_of(recipe, "8Mbit/s") == (1e6, 0.015)
     prepare(recipe)
-
-
-# ---------------------------------------------------------------------------------------- book
-
-
-def told(rounds: int, loss: float | None, **sums: Any) -> dict[str, Any]:
-    return {"round": rounds, "loss": loss, **totals(**sums)}
-
-
-def totals(*, samples: int, train_s: float, time_s: float, sent: int) -> dict[str, Any]:
-    return {
-        "samples": samples, "time_s": time_s, "train_time_s": train_s, "failed_transfers": 1,
-        "bytes_by_kind": {"outer": sent}, "records": {"retries": {"count": 1, "mean": 2.0}},
-    }  # fmt: skip
-
-
-def test_a_round_is_told_when_all_who_take_part_have_done_it() -> None:
-    book = RoundTotals(2)
-    for worker in range(2):
-        book.started(worker)
-    book.boundary(0, told(0, None, samples=0, train_s=0, time_s=0, sent=0), 5)
-    book.boundary(0, told(1, 4.0, samples=8, train_s=1, time_s=2, sent=10), 7)
-    assert book.complete([0, 1], 7) == []
-    book.boundary(1, told(1, 2.0, samples=8, train_s=2, time_s=2, sent=30), 8)
-    (event,) = book.complete([0, 1], 8)
-    assert event["round"] == 1 and event["train_loss"] == 3.0 and event["workers"] == 2
-    assert event["time_s"] == 3.0  # since the first boundary
-    assert event["utilization"] == 3 / 4 and event["bytes_sent_total"] == 40
-    assert book.complete([0, 1], 9) == []
-    # Worker 1 is lost: the others' rounds are complete without it.
-    book.boundary(0, told(2, 1.0, samples=16, train_s=2, time_s=4, sent=20), 9)
-    (event,) = book.complete([0], 9)
-    assert event["round"] == 2 and event["train_loss"] == 1.0 and event["workers"] == 1
-
-
-def test_what_a_process_has_done_counts_when_another_follows_it_and_in_the_next_session() -> None:
-    book = RoundTotals(1)
-    for samples in (8, 16):  # two processes, each counting from zero
-        book.started(0)
-        fields = totals(samples=samples, train_s=1, time_s=2, sent=10)
-        book.boundary(0, {"round": 1, "loss": 1.0, **fields}, 1.0)
-    (event,) = book.complete([0], 4.0)
-    assert event["totals"]["samples"] == 24 and event["time_s"] == 3.0
-    later = RoundTotals(1, json.loads(json.dumps(event)))
-    later.started(0)
-    fields = totals(samples=8, train_s=2, time_s=2, sent=10)
-    later.boundary(0, {"round": 2, "loss": 1.0, **fields}, 100.0)
-    summary = later.summary()
-    assert summary["samples"] == 32 and summary["bytes_sent_total"] == 30
-    assert summary["time_s"] == 3.0 and summary["train_time_s"] == 4.0
-    assert summary["utilization"] == 4 / 6 and summary["failed_transfers"] == 3
-    assert summary["records"] == {"retries": {"count": 3, "mean": 2.0}}
-    assert later.complete([0], 100.0)[0]["round"] == 2
 
 
 # ---------------------------------------------------------------------------------- supervision

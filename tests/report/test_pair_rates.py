@@ -122,7 +122,7 @@ def test_the_report_joins_the_folders_of_workers_and_syncers(
         journal.on_event("rates", event(f"worker {index}", "p", {"syncer 0": (80, 2, path)}))
     rates = event("syncer 0", "p", {"worker 0": (7, 1, "direct")})
     (tmp_path / "syncer-000").mkdir()
-    summary = {"schema_version": 1, "run_id": about["run_id"], "rates": rates}
+    summary = {"schema_version": 1, "syncer": 0, "run_id": about["run_id"], "rates": rates}
     (tmp_path / "syncer-000" / "summary.json").write_text(json.dumps(summary))
     assert cli.run(["report", str(tmp_path)]) == 0
     lines = words(capsys.readouterr().out)

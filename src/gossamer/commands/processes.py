@@ -334,7 +334,6 @@ def worker(
         evaluates=not tied,
         events=event_sink(tied=tied),
         digests=False,
-        journal=not tied,
     )
     if (note := auto_note(loaded.train.device)) is not None:
         event_sink(tied=tied)("device", {"message": note})

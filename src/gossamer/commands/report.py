@@ -82,7 +82,7 @@ def report(
     """
     from gossamer.report.chrome_trace import chrome_trace
     from gossamer.report.followed import read_runs
-    from gossamer.report.records import pairs_by_run
+    from gossamer.report.records import pairs_by_run, whole_runs
     from gossamer.report.run_folder import write_file
     from gossamer.utils.files import SCHEMA_VERSION
 
@@ -91,7 +91,8 @@ def report(
     pictures: dict[Kind, Path | None] = {"png": png, "svg": svg, "pdf": pdf}
     for kind, file in pictures.items():
         check_ending(f"--{kind}", file, f".{kind}")
-    records, histories = read_runs(runs)
+    entries, histories = read_runs(runs)
+    records = whole_runs(entries)
     files: dict[Path, bytes | str] = {
         file: picture_of(records, kind) for kind, file in pictures.items() if file is not None
     }
@@ -111,30 +112,36 @@ def report(
                 raise
             print_note(f"no page: {error}; name another file with --out")  # another user's run
             written = []
-    rows = [record.row for record in records]
     if json:
         runs_pairs = pairs_by_run(records).items()
         pairs = [{"run": label, **pair._asdict()} for label, own in runs_pairs for pair in own]
         print_json(
-            {"schema_version": SCHEMA_VERSION, "rows": rows, "pairs": pairs, "files": written}
+            {
+                "schema_version": SCHEMA_VERSION,
+                "rows": [entry.row for entry in entries],
+                "runs": [{**record.row, "state": record.state} for record in records],
+                "pairs": pairs,
+                "files": written,
+            }
         )
         return
-    _print_tables(records)
+    _print_tables(records, [entry for entry in entries if entry.run and len(records) == 1])
     _print_incidents(histories)
     if written:
         print_note("written: " + ", ".join(written))
 
 
-def _print_tables(records: Sequence[Record]) -> None:
+def _print_tables(records: Sequence[Record], workers: Sequence[Record]) -> None:
     """Print the results of runs, their states, and the rates that their pairs achieved."""
     from gossamer.report.pair_rates import rate_table
     from gossamer.report.records import pairs_by_run, table_rows
     from gossamer.report.tables import comparison_table, stdout_console
 
     console = stdout_console()
-    console.print(comparison_table(table_rows(records)))
-    for record in records:
-        if record.state != "finished" and record.row.get("failure") is None:
+    console.print(comparison_table(table_rows([*records, *workers])))
+    for record in (*records, *workers):
+        is_real_run = record.is_real and record.run is None
+        if (record.state != "finished" or is_real_run) and record.row.get("failure") is None:
             console.print(f"{record.label}: {record.state}")
     for label, pairs in pairs_by_run(records).items():
         if (rates := rate_table(pairs)) is not None:

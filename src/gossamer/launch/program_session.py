@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -13,9 +13,8 @@ from pydantic import Field
 
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
@@ -26,6 +25,8 @@ from gossamer.methods.auto_outer import is_auto
 from gossamer.outer.rule import OuterValues, outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.journals import GatheredRun, journals_in
+from gossamer.report.records import gathered_record
 from gossamer.report.run_folder import (
     RunFolder,
     claim_folder,
@@ -35,8 +36,9 @@ from gossamer.report.run_folder import (
 )
 from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
-from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
+from gossamer.utils.files import PROGRAM_JSON, SCHEMA_VERSION, to_json, write_atomically
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
+from gossamer.utils.metrics_file import METRICS, MetricsFile
 from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB, syncer_folder, worker_folder
 from gossamer.utils.units import format_workers
 
@@ -83,12 +85,14 @@ class ProgramPlan:
     Args:
         folder: the run's folder.
         run_id: of the run to resume; None: a new one.
+        first_round: the round that it resumes from.
     """
 
     asked: LaunchedProgram
     folder: Path
     run_id: str | None = None
     step_offsets: dict[int, int] = field(default_factory=dict)
+    first_round: int = 0
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
@@ -158,7 +162,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
     offsets = step_offsets(folder, asked.workers, new, None if method.num_syncers else start[1])
-    return ProgramPlan(asked, folder, start[0], offsets)
+    return ProgramPlan(asked, folder, start[0], offsets, start[1])
 
 
 def _with_setting(asked: LaunchedProgram, setting: str) -> LaunchedProgram:
@@ -210,7 +214,7 @@ def run_program(plan: ProgramPlan, metrics: str | None = None) -> dict[str, Any]
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
     written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
-    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}")
+    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}", METRICS)
     for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
@@ -235,11 +239,26 @@ class ProgramSession(Session):
             listen=resources.listen,
             run_id=plan.run_id,
         ).model_copy(update={"step_offsets": plan.step_offsets})
-        super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
-        self._method = recipe.method.name
-        self._began_s: float | None = None
+        # The lines that it prints count from here; the summary is folded from the journals.
+        earlier = {"round": plan.first_round, "time_s": 0.0, "totals": {}, "site_time": {}}
+        super().__init__(
+            settings, resources, view, restarts=recipe.cluster.restarts, earlier=earlier
+        )
+        self._about = {
+            "method": recipe.method.name,
+            "workers": settings.workers,
+            "syncers": settings.syncers,
+            "rounds": plan.asked.rounds,
+            "inner_steps": recipe.method.inner_steps,
+            "seed": recipe.seed,
+            "world": "cluster",
+            "settings": configuration,
+        }
+        self._file: MetricsFile | None = None
+        self._cannot_write = False
+        self._generation = 0
+        self._reported: dict[int, tuple[int, int]] = {}  # by worker: its incarnation and rounds
         self._ended_s: float | None = None
-        self._rounds_shown = 0
         self._restarts_exhausted = False
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
@@ -272,7 +291,28 @@ class ProgramSession(Session):
         return RecipeProgram("syncer", tuple(arguments), syncer_folder(folder, index) / "log.txt")
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
-        """Record nothing: the coordinator's store and the workers' folders have the events."""
+        self._generation = max(self._generation, fields.get("generation", 0))
+        carried = {"clock_s": time.time(), "generation": self._generation}
+        try:
+            if self._file is None:
+                file = MetricsFile(self._plan.folder)
+                file.prepare()
+                self._about["run_id"] = self._coordinator.membership.run_id
+                file.append("start", carried | self._about)
+                self._file = file
+            self._file.append(kind, {**carried, **fields})
+        except OSError as error:
+            if not self._cannot_write:
+                self._cannot_write = True
+                self._view.say(f"cannot write {METRICS}: {error}; the run continues without it")
+
+    async def run(self) -> dict[str, Any]:
+        """Run and return the summary; see `Session.run`."""
+        try:
+            return await super().run()
+        except RunFailed as error:
+            self._record("failed", {"reason": str(error)})
+            raise
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._restarts_exhausted |= kind == "given_up"
@@ -282,16 +322,13 @@ class ProgramSession(Session):
         else:
             super()._on_worker_event(worker, kind, fields)
 
-    def _time_s(self) -> float:
-        return 0.0 if self._began_s is None else time.monotonic() - self._began_s
-
     async def _supervise(self) -> None:
         await super()._supervise()
-        self._show_rounds()
+        self._read_status()
 
     def _show(self) -> None:
         super()._show()
-        self._show_rounds()
+        self._read_status()
         self._end_idle_syncers()
 
     def _end_idle_syncers(self) -> None:
@@ -315,57 +352,66 @@ class ProgramSession(Session):
             if names := ", ".join(str(w) for w in self._supervisor.alive if w in self._finished):
                 self._view.say(f"the run is over; waiting for the program of worker {names} to end")
 
-    def _show_rounds(self) -> None:
-        status = self._coordinator.status()
-        self._finished = {row.worker for row in _workers(status) if row.phase == "finished"}
-        figures = self._figures(status)
-        if self._began_s is None and figures["workers"]:
-            self._began_s = time.monotonic()
-        if figures["round"] > self._rounds_shown:
-            self._rounds_shown = figures["round"]
-            if not self._view.is_live:
-                self._view.say(round_line(figures, status.num_rounds))
+    def _read_status(self) -> None:
+        """Turn the coordinator's status into events, as a program's journal may be elsewhere."""
+        for row in _workers(self._coordinator.status()):
+            position = row.incarnation, row.rounds_completed
+            if row.phase in ("running", "finished") and self._reported.get(row.worker) != position:
+                self._reported[row.worker] = position
+                known = {"worker", "loss", "utilization", "goodput", "bytes_sent"}
+                fields = row.model_dump(include=known) | {"round": row.rounds_completed}
+                self._record("reported", fields)
+                self._on_boundary(row.worker, fields)
+            if row.phase != "finished":
+                self._finished.discard(row.worker)
+            elif row.worker not in self._finished:
+                self._finished.add(row.worker)
+                self._record("end", {"worker": row.worker, "round": row.rounds_completed})
 
-    def _figures(self, status: Status) -> dict[str, Any]:
-        """Return the progress of the run, from the workers that take part in it."""
-        rows = [row for row in _workers(status) if row.phase in ("running", "finished")]
-        return {
-            "round": min((row.rounds_completed for row in rows), default=0),
-            "workers": len(rows),
-            "train_loss": _mean(row.loss for row in rows if row.loss is not None),
-            "utilization": _mean(row.utilization for row in rows) or 0.0,
-            "goodput": status.goodput,
-            "bytes_sent_total": sum(row.bytes_sent for row in status.workers),
-            "time_s": self._time_s(),
-        }
+    def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
+        if not self._view.is_live:  # the status has no loss of the rounds between two looks
+            newest = events[-1] | {"workers": len(taking_part)}
+            self._view.say(round_line(newest, self._plan.asked.rounds))
 
-    def _counts(self, status: Status, name: str) -> Iterable[int]:
-        """Yield a count of each worker; from its summary if it has one, as reports lag."""
-        for row in _workers(status):
-            written = read_summary(worker_folder(self._plan.folder, row.worker))
-            yield max(getattr(row, name), written.get(name, 0))
-
-    def _record_stop(self) -> None:
-        """Record nothing: the workers' checkpoints are all that a resume needs."""
+    def _folded(self) -> dict[str, Any]:
+        """Return the run's figures as a report has them; from the status if it cannot be read."""
+        try:
+            journals = journals_in(self._plan.folder)
+        except (OSError, CheckpointError) as error:
+            self._view.say(f"the summary has only the coordinator's figures: {error}")
+            journals = []
+        own = [j for j in journals if j.start.get("run_id") == self._coordinator.membership.run_id]
+        if any(journal.role != "syncer" for journal in own):
+            return dict(gathered_record(GatheredRun(own)).row)
+        about = {key: self._about[key] for key in ("method", "inner_steps", "seed")}
+        return self._fold.row() | about | {"missing": list(self._workers)}
 
     async def _finish(self) -> dict[str, Any]:
         status = self._coordinator.status()
         if not self._finished:
-            why = f"they did {self._rounds_shown} of {status.num_rounds} rounds"
+            why = f"they did {self._fold.rounds_reported} of {status.num_rounds} rounds"
             if self._restarts_exhausted:
                 why = "they have died too often; see above, and worker-*/log.txt"
             elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
             raise RunFailed(f"the programs have ended before the run: {why}")
-        figures = self._figures(status)
+        figures = self._folded()
+        if missing := ", ".join(map(str, figures["missing"])):
+            self._view.say(
+                f"the summary lacks samples and times of worker {missing}: "
+                f"no complete journal in {self._plan.folder}"
+            )
+        rows = _workers(status)
+        of_table = ("label", "rounds_done", "last_train_loss")
         summary = {
-            "method": self._method,
-            "world": "cluster",
-            "workers": status.num_workers,
-            "rounds": figures.pop("round"),
-            **{key: value for key, value in figures.items() if key != "workers"},
-            "retries": max(self._counts(status, "retries")),
-            "failed_exchanges": sum(self._counts(status, "failed_exchanges")),
+            "schema_version": SCHEMA_VERSION,
+            **{key: value for key, value in figures.items() if key not in of_table},
+            "rounds": min(row.rounds_completed for row in rows if row.worker in self._finished),
+            "goodput": status.goodput,
+            "retries": max(figures["retries"], *(row.retries for row in rows)),
+            "failed_exchanges": max(
+                figures["failed_exchanges"], sum(row.failed_exchanges for row in rows)
+            ),
             "lost": self._losses,
             "failure": status.failure or None,
             "status": status.model_dump(mode="json"),
@@ -377,8 +423,3 @@ class ProgramSession(Session):
 def _workers(status: Status) -> list[WorkerStatus]:
     """Return the rows of a status without those of syncers."""
     return [row for row in status.workers if row.role == "worker"]
-
-
-def _mean(values: Iterable[float]) -> float | None:
-    known = list(values)
-    return sum(known) / len(known) if known else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +15,6 @@ from gossamer.cluster.export import Vectors, read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.selection import read_label, select_models
-from gossamer.cluster.storage.totals import RoundTotals
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.programs import Program, RecipeProgram
@@ -24,7 +22,7 @@ from gossamer.launch.resources import Resources
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import average, is_measured_first, measure_replicas, sha256_of
 from gossamer.membership.lineage import restrict, series_of
-from gossamer.membership.protocol import Role, SiteTime
+from gossamer.membership.protocol import Role
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
 from gossamer.report.progress import evaluation_lines
@@ -81,11 +79,10 @@ class RecipeSession(Session):
             listen=resources.listen,
             run_id=plan.run_id,
         ).model_copy(update={"track": ()})  # the folder feeds them, with the launcher's evaluations
-        super().__init__(settings, resources, view, restarts=recipe.cluster.restarts)
-        self._num_rounds = recipe.train.rounds
-        self._totals = RoundTotals(
-            recipe.train.workers, plan.earlier, num_syncers=recipe.method.num_syncers
+        super().__init__(
+            settings, resources, view, restarts=recipe.cluster.restarts, earlier=plan.earlier
         )
+        self._num_rounds = recipe.train.rounds
         self._measurer = Measurer(plan, view.say)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
@@ -122,51 +119,10 @@ class RecipeSession(Session):
         )
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
-        self._plan.folder.record(kind, {"time_s": self._time_s(), **fields})
+        self._plan.folder.record(kind, {"time_s": self._clock.time_s(), **fields})
 
-    def _time_s(self) -> float:
-        return self._totals.time_s(time.monotonic())
-
-    def _goodput(self) -> dict[str, Any]:
-        """Return an event's goodput, and the sums from which a resumed run continues it."""
-        earlier = {} if self._plan.earlier is None else self._plan.earlier.get("site_time")
-        if earlier is None:  # the run began with a release that did not measure it
-            return {"goodput": None}
-        total = SiteTime(**earlier) + self._coordinator.membership.accounts.total()
-        return {"goodput": total.goodput, "site_time": total.model_dump()}
-
-    def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
-        now_s = time.monotonic()
-        if worker not in self._workers and kind in ("merged", "stopped", "end"):
-            self._totals.told(worker, fields)
-            return
-        if kind == "boundary":
-            delay_s = fields.get("delay_s", 0.0)  # the event has waited for its checkpoint
-            now_s -= delay_s
-            self._totals.boundary(worker, fields, now_s)
-            if (activity := fields.get("activity")) is not None:
-                time_s = self._totals.time_s(now_s)
-                about = {"time_s": time_s, "worker": worker, "round": fields["round"]}
-                self._record("activity", {**about, **activity})
-            self._show_rounds(delay_s)
-            return
-        if kind == "end":
-            completed = fields["rounds_completed"]
-            loss = fields["train_loss"]
-            self._finished.add(worker)
-            self._totals.boundary(worker, {**fields, "round": completed, "loss": loss}, now_s)
-            self._show_rounds()
-            return
-        if kind == "started":
-            self._totals.started(worker)
-        super()._on_worker_event(worker, kind, fields)
-
-    def _show_rounds(self, delay_s: float = 0.0) -> None:
-        members = self._coordinator.membership.seats
-        workers = members[: len(self._workers)]
-        taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
-        for event in self._totals.complete(taking_part, time.monotonic() - delay_s):
-            event.update(self._goodput())
+    def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
+        for event in events:
             self._record("round", event)
             if not self._view.is_live:
                 self._view.say(round_line(event, self._num_rounds))
@@ -192,7 +148,7 @@ class RecipeSession(Session):
 
     def _record_stop(self) -> None:
         self._measurer.close()
-        self._record("stopped", self._totals.standing(time.monotonic()) | self._goodput())
+        super()._record_stop()
 
     def _final_vectors(self) -> list[Vectors]:
         """Return the results that make up the run's model. Raises `RunFailed` without them."""
@@ -219,7 +175,7 @@ class RecipeSession(Session):
         vectors = self._final_vectors()
         measured = await self._measurer.of(vectors)
         engine = self._measurer.engine
-        totals = self._totals.summary()
+        totals = self._fold.totals()
         rows = torch.stack([v[0] for v in vectors])
         rounds = plan.folder.events("round")
         self._record_measurement(

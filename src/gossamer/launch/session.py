@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -15,11 +15,14 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer
 from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.cluster.storage.fold import RunFold
+from gossamer.cluster.storage.totals import RunClock
 from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import Supervisor
+from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
@@ -60,6 +63,7 @@ class Session(ABC):
         settings: the coordinator's.
         resources: where the processes run.
         restarts: how many times in a row a process that dies is restarted.
+        earlier: the last event with totals of the session that this one resumes.
     """
 
     stopping = "stopping after the step that each worker is in (again: at once)"
@@ -73,6 +77,7 @@ class Session(ABC):
         view: ClusterView,
         *,
         restarts: int,
+        earlier: Mapping[str, Any] | None = None,
     ) -> None:
         self._settings = settings
         self._resources = resources
@@ -83,6 +88,9 @@ class Session(ABC):
         self._killed: set[int] = set()
         self._losses: list[dict[str, Any]] = []
         self._stop = asyncio.Event()
+        self._fold = RunFold(settings.workers, earlier, num_syncers=settings.syncers, keeps=False)
+        self._clock = RunClock(earlier)
+        self._earlier_site_time = {} if earlier is None else earlier.get("site_time")
 
     # ------------------------------------------------------------------------------ what differs
 
@@ -95,16 +103,8 @@ class Session(ABC):
         """Record an event of the run."""
 
     @abstractmethod
-    def _show_rounds(self) -> None:
-        """Show the rounds that were completed since the last call."""
-
-    @abstractmethod
-    def _time_s(self) -> float:
-        """Return the seconds since the first worker began."""
-
-    @abstractmethod
-    def _record_stop(self) -> None:
-        """Record that the run was stopped before its end."""
+    def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
+        """Show the rounds that the run has newly completed."""
 
     @abstractmethod
     async def _finish(self) -> dict[str, Any]:
@@ -221,7 +221,7 @@ class Session(ABC):
                 if record.state not in QUIET_STATES
             }
             status = self._coordinator.status().model_dump(mode="json")
-            self._view.update(status, states=states, time_s=self._time_s())
+            self._view.update(status, states=states, time_s=self._clock.time_s())
 
     @property
     def _is_stopped(self) -> bool:
@@ -234,12 +234,39 @@ class Session(ABC):
         """Return the name of a process, for people."""
         return describe_peer(peer_id, len(self._workers), self._settings.syncers)
 
+    def _goodput(self) -> dict[str, Any]:
+        """Return an event's goodput, and the sums from which a resumed run continues it."""
+        if self._earlier_site_time is None:  # the run began with a release that did not measure it
+            return {"goodput": None}
+        total = SiteTime(**self._earlier_site_time) + self._coordinator.membership.accounts.total()
+        return {"goodput": total.goodput, "site_time": total.model_dump()}
+
+    def _record_stop(self) -> None:
+        self._record("stopped", self._fold.standing(self._clock.time_s()) | self._goodput())
+
+    def _on_boundary(self, worker: int, fields: Mapping[str, Any]) -> None:
+        delay_s = fields.get("delay_s", 0.0)  # the event has waited for its checkpoint
+        self._clock.start(delay_s)
+        time_s = self._clock.time_s(delay_s)
+        self._fold.add("boundary", fields, worker=worker, time_s=time_s)
+        if (activity := fields.get("activity")) is not None:
+            about = {"time_s": time_s, "worker": worker, "round": fields["round"]}
+            self._record("activity", about | activity)
+        self._show_rounds(time_s)
+
+    def _show_rounds(self, time_s: float) -> None:
+        workers = self._coordinator.membership.seats[: len(self._workers)]
+        taking_part = [s.worker for s in workers if s.phase in ("running", "finished")]
+        if events := self._fold.complete(taking_part, time_s):
+            self._on_rounds([event | self._goodput() for event in events], taking_part)
+
     def _on_coordinator_event(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "lost" and self._is_stopped:
             return  # the processes were asked to end
         if fields.get("start") == "wait":
             return  # nothing is decided yet
         self._record(kind, fields)
+        self._fold.add(kind, fields, time_s=self._clock.time_s())
         if kind == "leaving" and fields["worker"] is None:
             self._supervisor.stop_restarting()  # processes that end cleanly are not restarted
         elif kind in ("leaving", "spoilt"):
@@ -253,7 +280,7 @@ class Session(ABC):
         ):
             self._view.say(event_line(kind, fields, name=self._name))
         if kind == "lost":
-            self._show_rounds()
+            self._show_rounds(self._clock.time_s())
 
     def _repeats_advice(self, line: str) -> bool:
         """Return whether a worker passes on what the coordinator has said here already."""
@@ -262,7 +289,17 @@ class Session(ABC):
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         if kind == "warning" and self._repeats_advice(fields["message"]):
             return
-        self._record(kind, {"worker": worker, **fields})
+        if kind == "boundary":
+            self._on_boundary(worker, fields)
+            return
+        if kind == "end" and worker in self._workers:
+            self._finished.add(worker)
+            last = {"round": fields["rounds_completed"], "loss": fields["train_loss"]}
+            self._on_boundary(worker, fields | last)
+            return
+        self._fold.add(kind, fields, worker=worker, time_s=self._clock.time_s())
+        if kind not in ("merged", "stopped", "end"):  # a syncer's totals are in the rounds
+            self._record(kind, {"worker": worker, **fields})
         if kind == "settings_changed":
             self._view.say(event_line(kind, fields))
         line = _LINES.get(kind)

@@ -295,6 +295,7 @@ class JoinReply(Message):
     report_every_s: Seconds
     warnings: tuple[Text, ...]
     view: View
+    clock_s: Seconds = 0.0  # the coordinator's Unix time, for the journals
 
 
 class FromProcess(Message):

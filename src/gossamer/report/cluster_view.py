@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.report.tables import plain_table
+from gossamer.report.time_left import ROUNDS_TIMED, time_left_s
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_bytes, format_duration, format_workers
@@ -33,6 +34,7 @@ class ClusterView:
         self.console = console or PlainConsole(stderr=True)
         self.title = title
         self._live: Live | None = None
+        self._ends = [(0, 0.0)]  # the newest rounds, and when each was first shown
 
     def __enter__(self) -> ClusterView:
         if self.console.is_terminal:
@@ -80,7 +82,13 @@ class ClusterView:
         total = status["num_rounds"]
         head = Table.grid(padding=(0, 2))
         bar = ProgressBar(total=total, completed=done, width=24)
-        left = f", about {format_duration(time_s / done * (total - done))} left" if done else ""
+        if not any(map(_trains, workers.values())):
+            self._ends = []  # a run that resumes has not done its earlier rounds in this time
+        elif not self._ends or self._ends[-1][0] != done:
+            self._ends = [*self._ends[-ROUNDS_TIMED:], (done, time_s)]
+        since_s = time_s - self._ends[-1][1] if self._ends else 0.0
+        left_s = time_left_s(self._ends, total - done, since_s)
+        left = "" if left_s is None else f", about {format_duration(left_s)} left"
         head.add_row(
             Text(printable(self.title), style="bold"), bar, f"{done} of {total} rounds{left}"
         )

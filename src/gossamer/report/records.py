@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,14 +14,16 @@ from typing import Any, NamedTuple
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
+from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
+from gossamer.report.journals import GatheredRun, StoredJournal, gathered_runs, journals_in
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.pair_rates import Pair, pairs_of_events
-from gossamer.report.run_folder import RunFolder
-from gossamer.report.worker_folders import syncer_rates, worker_folders, worker_row, worker_settings
+from gossamer.report.run_folder import RunFolder, read_json_object
 from gossamer.utils.checkpoint_folders import is_locked
+from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.shell import printable
 
 Event = Mapping[str, Any]
@@ -85,7 +88,7 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True)
 class Record:
-    """A run, finished or not, or one worker of a run whose processes were started one by one.
+    """A run, finished or not, or one worker of a run that `launch RECIPE` did not start.
 
     Args:
         label: its name among others.
@@ -227,16 +230,48 @@ def read_records(folders: Sequence[Path]) -> list[Record]:
     """Return the runs in the folders of runs, comparisons and workers, each with its own label.
 
     Runs that are active, stopped or failed are read as far as they came. A run that is named
-    twice is there once.
+    twice is there once. Where only journals record a run, each of its workers is returned.
     """
+    records: list[Record] = []
+    journals: list[StoredJournal] = []
+    for folder in folders:
+        if not folder.is_dir():
+            raise ConfigError(
+                f"no folder {str(folder)!r}; give the folder of a run or a comparison"
+            )
+        own = [] if RunFolder(folder).has_begun or is_comparison(folder) else journals_in(folder)
+        journals += own
+        records += [] if own else _records_in(folder)
+    records += [record for run in gathered_runs(journals) for record in _gathered_records(run)]
+    if journals and not records:
+        raise ConfigError(f"{str(folders[0])!r} has only a syncer's events; add a worker's folder")
+    given = [folder.resolve() for folder in folders]
+
+    def position(record: Record) -> int:
+        path = record.path.resolve()
+        return next((n for n, folder in enumerate(given) if folder in (path, path.parent)), 0)
+
     found: dict[Path, Record] = {}
-    for record in (record for folder in folders for record in _records_in(folder)):
+    for record in sorted(records, key=position):
         found.setdefault(record.path.resolve(), record)
+    return _compared(list(found.values()))
+
+
+def whole_runs(records: Sequence[Record]) -> list[Record]:
+    """Return records with each run in place of its workers."""
+    if all(record.run is None for record in records):
+        return list(records)
+    runs = (record.run or record for record in records)
+    return _compared(list({id(run): run for run in runs}.values()))
+
+
+def _compared(records: list[Record]) -> list[Record]:
+    """Return records with labels of their own, and with their losses after equal time."""
     paths: dict[str, list[Path]] = {}
-    for path, record in found.items():
-        paths.setdefault(record.label, []).append(path)
+    for record in records:
+        paths.setdefault(record.label, []).append(record.path.resolve())
     records = [
-        replace(r, label=_told_apart(r.label, path, paths[r.label])) for path, r in found.items()
+        replace(r, label=_told_apart(r.label, r.path.resolve(), paths[r.label])) for r in records
     ]
     if len({record.is_real for record in records}) > 1:  # times that do not compare
         return records
@@ -291,12 +326,11 @@ def table_rows(records: Sequence[Record]) -> list[dict[str, Any]]:
 
 def pairs_by_run(records: Sequence[Record]) -> dict[str, list[Pair]]:
     """Return the pairs of each run that has some, by label; the workers of a run count as one."""
-    found: dict[str, dict[Pair, None]] = {}
-    for record in records:
-        run_id = record.of("start")[-1].get("run_id") if "worker" in record.row else None
-        label = record.label if run_id is None else f"run {run_id[:8]}"
-        found.setdefault(label, {}).update(dict.fromkeys(record.pairs))
-    return {label: list(pairs) for label, pairs in found.items() if pairs}
+    found: dict[str, list[Pair]] = {}
+    for run in whole_runs(records):
+        run_id = run.row.get("run_id")
+        found[run.label if run_id is None else f"run {run_id[:8]}"] = list(run.pairs)
+    return {label: pairs for label, pairs in found.items() if pairs}
 
 
 def differing_settings(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -307,10 +341,6 @@ def differing_settings(records: Sequence[Record]) -> dict[str, list[Any]]:
 
 
 def _records_in(folder: Path) -> list[Record]:
-    if not folder.is_dir():
-        raise ConfigError(f"no folder {str(folder)!r}; give the folder of a run or a comparison")
-    if workers := worker_folders(folder):
-        return [_worker_record(path) for path in workers]
     if not is_comparison(folder):
         return [_run_record(RunFolder(folder))]
     comparison = Comparison.reopen(folder)
@@ -332,7 +362,31 @@ def _run_record(run: RunFolder, label: str | None = None) -> Record:
         row, state = row_so_far(settings, events), _state(run.path, events)
     name = label or str(settings["method.name"])
     pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
-    return Record(printable(name), run.path, {"label": name, **row}, settings, state, events, pairs)
+    row = {"label": name, **row}
+    record = Record(printable(name), run.path, row, settings, state, events, pairs)
+    if not (record.is_real and (gathered := gathered_runs(journals_in(run.path)))):
+        return record
+    fold = gathered[0].fold()  # the launcher has written the rounds, but not each site's figures
+    measured = {event["round"] for event in record.of("measure")}
+    events = _without_repeats(events)
+    if more := [e for e in fold.events() if e["kind"] == "measure" and e["round"] not in measured]:
+        ends = {event["round"]: event["time_s"] for event in record.of("round")}
+        events += [e | {"time_s": ends.get(e["round"], e["time_s"])} for e in more]
+        events.sort(key=lambda event: event.get("time_s", 0.0))
+    return replace(record, events=events, sites=fold.sites(), abandoned=fold.abandoned)
+
+
+def _without_repeats(events: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return events without the rounds that their run has later gone back behind."""
+    kept = []
+    following = float("inf")
+    for event in reversed(events):
+        if event["kind"] == "round":
+            if event["round"] >= following:
+                continue
+            following = event["round"]
+        kept.append(event)
+    return kept[::-1]
 
 
 def _state(path: Path, events: Sequence[Event]) -> str:
@@ -344,12 +398,61 @@ def _state(path: Path, events: Sequence[Event]) -> str:
     return f"stopped after round {max((e.get('round', 0) for e in events), default=0)}"
 
 
-def _worker_record(folder: Path) -> Record:
-    run = RunFolder(folder)
-    row, events = worker_row(folder), run.events()
-    state = "finished" if events[-1]["kind"] == "end" else _state(folder, events)
-    rates = [event for event in events if event["kind"] == "rates"]
-    pairs = pairs_of_events([*rates, *syncer_rates(folder, events)])
-    return Record(
-        printable(row["label"]), folder, row, worker_settings(folder), state, events, pairs
-    )
+def gathered_record(run: GatheredRun) -> Record:
+    """Return the record of a whole run from its journals."""
+    paths = [journal.path for journal in run.workers.values()]
+    if run.launcher is not None:
+        path = run.launcher.path
+    else:
+        path = Path(os.path.commonpath([own.resolve().parent for own in paths]))
+    known = ("method", "run_id", "rounds", "inner_steps", "parameters", "unit", "seed")
+    about = {key: run.about.get(key) for key in known} | {"missing": run.missing()}
+    record = Record.of_fold(run.fold(), run.about["method"], path, about, _settings(run.about))
+    row = {**record.row, "tokens": record.row["samples"] if about["unit"] == "tokens" else None}
+    state = record.state
+    if run.launcher is not None and (path / SUMMARY).is_file():
+        summary = read_json_object(path / SUMMARY)  # it has what only the coordinator knew
+        row |= {key: summary.get(key) for key in ("goodput", "failure")}
+        state = "finished" if row["failure"] is None else f"failed: {row['failure']}"
+    elif any(map(is_locked, paths if run.launcher is None else [path])):
+        row["failure"], state = None, "running"
+    elif run.launcher is not None and (last := run.launcher.events[-1])["kind"] == "failed":
+        row["failure"], state = last["reason"], f"failed: {last['reason']}"
+    return replace(record, row=row, state=state)
+
+
+def _gathered_records(run: GatheredRun) -> list[Record]:
+    whole = gathered_record(run)
+    return [_worker_record(journal, whole) for journal in run.workers.values()] or [whole]
+
+
+def _worker_record(journal: StoredJournal, run: Record) -> Record:
+    start, events = journal.start, _without_repeats(journal.events)
+    last = next((event for event in reversed(events) if event["kind"] == "round"), {})
+    totals = last.get("totals", {})
+    is_finished = events[-1]["kind"] == "end"
+    path = journal.path / SUMMARY
+    summary = read_json_object(path) if path.is_file() else {}
+    label = f"worker {start['worker']}, {start['method']}"
+    row = {
+        **{key: start[key] for key in ("method", "worker", "workers", "seed", "world")},
+        "label": label,
+        "failure": summary.get("failure"),
+        "rounds_done": last.get("round", 0),
+        "last_train_loss": last.get("train_loss"),
+        "utilization": last.get("utilization"),
+        "goodput": summary.get("goodput", last.get("goodput")),
+        "time_s": last.get("time_s", 0.0),
+        "bytes_sent": last.get("bytes_sent_total"),
+        "samples": totals.get("samples"),
+        "failed_transfers": totals.get("failed_transfers"),
+    }
+    state = "finished" if is_finished else _state(journal.path, [last, events[-1]])
+    own = f"worker {start['worker']}"
+    pairs = [p for p in run.pairs if p.destination == own or p.destination.startswith("syncer")]
+    settings = _settings(start)
+    return Record(printable(label), journal.path, row, settings, state, events, pairs, run=run)
+
+
+def _settings(start: Event) -> dict[str, Any]:
+    return {key: value for key, value in flat(start["settings"]) if value is not None}

@@ -20,12 +20,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
 from safetensors.torch import load, save
 from torch import Tensor
 
-from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import Recipe, dump_recipe, flat, load_recipe, read_toml, recipe_tables
 from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
@@ -48,6 +48,7 @@ from gossamer.utils.files import (
     to_json,
     write_atomically,
 )
+from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
 
@@ -64,7 +65,7 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._metrics: TextIO | None = None
+        self._metrics: MetricsFile | None = None  # while it is writable
         self._lock: FolderLock | None = None
         self._made_here = False
         self._trackers: list[Tracking] = []
@@ -210,17 +211,14 @@ class RunFolder:
 
         Raises `CheckpointError` where another line is damaged.
         """
-        path = self.path / "metrics.jsonl"
-        events = _parse_lines(path) if path.is_file() else []
+        events = MetricsFile(self.path).read()
         return [event for event in events if kind is None or event["kind"] == kind]
 
     def record(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Append an event, and hand it to the operating system at once."""
         if self._metrics is None:
             raise ConfigError(f"the run folder {str(self.path)!r} is open for reading only")
-        line = {"schema_version": SCHEMA_VERSION, "kind": kind, **fields}
-        self._metrics.write(to_json(line) + "\n")
-        self._metrics.flush()
+        self._metrics.append(kind, fields)
         for tracker in self._trackers:
             tracker(kind, fields)
 
@@ -294,9 +292,7 @@ class RunFolder:
         """Close the metrics; the folder can still be read."""
         while self._trackers:
             self._trackers.pop().close()
-        if self._metrics is not None:
-            self._metrics.close()
-            self._metrics = None
+        self._metrics = None
         if self._lock is not None:
             self._lock.release()
             self._lock = None
@@ -304,7 +300,7 @@ class RunFolder:
     def discard(self) -> None:
         """Remove a folder that `create` has made for a run which was then refused."""
         self.close()
-        for name in ("metrics.jsonl", "config.toml", DATA):
+        for name in (METRICS, "config.toml", DATA):
             (self.path / name).unlink(missing_ok=True)
         if self._made_here and not any(self.path.iterdir()):
             self.path.rmdir()
@@ -323,6 +319,12 @@ class RunFolder:
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name
         if not (self.has_result and path.is_file()):
+            is_worker = self.path.match(WORKER_GLOB)
+            if not self.has_begun and (is_worker or any(self.path.glob(WORKER_GLOB))):
+                export = gossamer_command("export", self.path.parent if is_worker else self.path)
+                raise ConfigError(
+                    f"this run's workers keep their own models; write their mean with: {export}"
+                )
             self._check_is_run()
             try:
                 self.summary()
@@ -338,7 +340,8 @@ class RunFolder:
         return load(path.read_bytes())
 
     def _open_metrics(self) -> None:
-        self._metrics = (self.path / "metrics.jsonl").open("a", encoding="utf-8")
+        self._metrics = MetricsFile(self.path.absolute())  # a task may change the directory
+        self._metrics.prepare()
 
     def _truncate_metrics(self, rounds: int | None) -> None:
         """Remove the events after the checkpoint of `rounds`, as those rounds are repeated.
@@ -353,8 +356,7 @@ class RunFolder:
         # The line of a checkpoint is missing where the run was killed before it was written.
         kept = [e for e in events if rounds is None or e.get("round", 0) <= rounds]
         kept = [e for e in kept if e["kind"] != "end"]  # of a run that gets more rounds
-        lines = "".join(to_json(event) + "\n" for event in kept)
-        write_atomically(self.path / "metrics.jsonl", lines)
+        MetricsFile(self.path).replace(kept)
 
 
 @dataclass(frozen=True, slots=True)
@@ -477,41 +479,16 @@ def read_json_object(path: Path) -> dict[str, Any]:
         raise CheckpointError(f"cannot read {str(path)!r}: {error}") from None
     if not isinstance(content, dict):
         raise CheckpointError(f"{str(path)!r} is damaged: it does not hold a JSON object")
-    _check_version(path, content)
+    check_version(path, content)
     return content
 
 
 def check_folder_version(path: Path) -> None:
     """Raise `UnknownVersion` where a release with another layout has written to a run's folder."""
     texts = {file: file.read_bytes() for file in path.glob("*.json") if file.name in _VERSIONED}
-    if (metrics := path / "metrics.jsonl").is_file():
+    if (metrics := path / METRICS).is_file():
         with metrics.open("rb") as lines:
             texts[metrics] = lines.readline()
     for file, text in texts.items():
         with suppress(json.JSONDecodeError, UnicodeDecodeError):  # damage is for its reader to name
-            _check_version(file, json.loads(text))
-
-
-def _check_version(path: Path, content: object) -> None:
-    if isinstance(content, dict) and content.get("schema_version") not in (None, SCHEMA_VERSION):
-        raise UnknownVersion.of(path, content["schema_version"], [SCHEMA_VERSION])
-
-
-def _parse_lines(path: Path) -> list[dict[str, Any]]:
-    whole, _, _torn = path.read_text(encoding="utf-8", errors="replace").rpartition("\n")
-    events = []
-    for number, line in enumerate(whole.split("\n"), start=1):
-        if not line:
-            continue
-        try:
-            event = json.loads(line)
-        except ValueError:
-            event = None
-        _check_version(path, event)
-        if not isinstance(event, dict) or "kind" not in event:
-            raise CheckpointError(
-                f"{str(path)!r} is damaged: line {number} is no event; remove that line to read "
-                f"the rest"
-            )
-        events.append(event)
-    return events
+            check_version(file, json.loads(text))

@@ -146,6 +146,12 @@ def _keyed_cells(rows: Sequence[Row]) -> tuple[dict[str, str], list[list[str]]]:
 def remarks(rows: Sequence[Row]) -> list[str]:
     """Return the lines below the table: which rows failed, and what it shows."""
     failed = [f"FAILED: {_name(row)}, {row['failure']}." for row in rows if row.get("failure")]
+    failed += [
+        f"{_name(row)}: figures of worker {', '.join(map(str, row['missing']))} are missing; add "
+        f"the folder with each one's metrics.jsonl."
+        for row in rows
+        if row.get("missing")
+    ]
     return [*failed, *plain_words(rows), *_unequal_training(rows)]
 
 

@@ -1,14 +1,17 @@
-"""The progress of runs on a live page: the round of how many, and the time that is left."""
+"""The progress of runs that are watched: the round of how many, and the time that is left."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from gossamer.report.records import Record
 from gossamer.utils.units import format_duration
 
-_ROUNDS_TIMED = 20  # the newest ones: a run's pace changes when workers come and go
+if TYPE_CHECKING:
+    from gossamer.report.records import Record
+
+ROUNDS_TIMED = 20  # the newest ones: a run's pace changes when workers come and go
 
 
 class RunStanding(NamedTuple):
@@ -49,9 +52,20 @@ class RoundTimer:
         ends = seen[1:]  # the first had ended at some time before it was seen
         if record.is_real:
             ends = [(event["round"], event["time_s"]) for event in record.of("round")]
-        ends = ends[-_ROUNDS_TIMED:]
-        if len(ends) < 2 or ends[-1][0] <= ends[0][0] or ends[-1][1] <= ends[0][1]:
-            return RunStanding(done, rounds, None)
-        round_s = (ends[-1][1] - ends[0][1]) / (ends[-1][0] - ends[0][0])
-        into_round_s = min(now_s - seen[-1][1], round_s)
-        return RunStanding(done, rounds, max(0.0, (rounds - done) * round_s - into_round_s))
+        return RunStanding(done, rounds, time_left_s(ends, rounds - done, now_s - seen[-1][1]))
+
+
+def time_left_s(
+    ends: Sequence[tuple[int, float]], rounds_left: int, since_s: float
+) -> float | None:
+    """Return the time that so many rounds take at the recent pace; None while that is unknown.
+
+    Args:
+        ends: rounds with the times at which they ended, oldest first.
+        since_s: the time since the last of them.
+    """
+    ends = ends[-ROUNDS_TIMED:]
+    if len(ends) < 2 or ends[-1][0] <= ends[0][0] or ends[-1][1] <= ends[0][1]:
+        return None
+    round_s = (ends[-1][1] - ends[0][1]) / (ends[-1][0] - ends[0][0])
+    return max(0.0, rounds_left * round_s - min(since_s, round_s))

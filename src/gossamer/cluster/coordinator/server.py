@@ -578,6 +578,7 @@ class Coordinator:
             deadline_s=self._plan.deadline_s,
             report_every_s=self._plan.report_every_s,
             warnings=tuple(warnings),
+            clock_s=time.time(),
             view=self._new_view(),
         )
 

@@ -819,7 +819,6 @@ class Run:
                 events=options.events,
                 digests=False,
                 evaluates=True,
-                journal=True,
             )
             self._signals.forward_to(self._process)
             self._process.on_step_offset = self._set_step_offset

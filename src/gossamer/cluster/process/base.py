@@ -31,6 +31,7 @@ from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
+from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import read_summary, supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
@@ -91,6 +92,7 @@ class Process(Participant):
     _checkpoints: Checkpoints | None = None  # in that folder
     _keeper: Keeper | None = None  # of those that a rollback can go to
     _tape: Tape | None = None  # in that folder
+    _journal: Journal | None = None  # in that folder
     _entered: Entry  # the coordinator's newest decision on how it gets its state
     progress: ProcessProgress
     _transport: GrpcTransport
@@ -100,7 +102,7 @@ class Process(Participant):
         super().__init__()
         self.job = self._given_job = job
         self._link = link
-        self._events: Events = partial(self._keep_for_history, events)
+        self._events: Events = partial(self._record, events)
         self._engine, self._replica = self._build()
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
@@ -199,7 +201,16 @@ class Process(Participant):
             stack.push_async_callback(self._close)
             await self._join()
             self._transport.open_tunnels()
-            self.summary = summary = await self._run_tasks()
+            try:
+                self.summary = summary = await self._run_tasks()
+            except BaseException as error:
+                is_cancelled = isinstance(error, asyncio.CancelledError) and not str(error)
+                if is_cancelled or isinstance(error, Interrupted):
+                    self._end_journal("stopped")
+                else:
+                    self._end_journal("failed", reason=str(error) or type(error).__name__)
+                raise
+            self._end_journal("end", failure=summary.get("failure"))
             if failure := summary.get("failure"):
                 raise RunFailed(failure)
             return summary
@@ -390,6 +401,37 @@ class Process(Participant):
         self._keeper = Keeper(checkpoints, self._copies, self._emit)
         self._client.kept = self._keeper.kept
 
+    def _new_journal(self, root: Path, **more: int) -> Journal:
+        job = self.job
+        about = {
+            "method": job.method.name,
+            self.role: self.index,
+            "workers": job.training.workers,
+            "syncers": job.method.num_syncers,
+            "rounds": job.training.rounds,
+            "inner_steps": job.method.inner_steps,
+            "seed": job.settings.seed,
+            "run_id": self.run_id,
+            "world": "cluster",
+            "settings": job.configuration,
+            "recipe": None if job.recipe is None else dict(job.recipe),
+        }
+        if isinstance(self._engine, Engine):
+            about["unit"] = self._engine.unit
+        return Journal(root, about | more, self._warn)
+
+    def _end_journal(self, kind: str, **fields: str | None) -> None:
+        """Write the journal's last event, with the final totals."""
+        journal, self._journal = self._journal, None
+        if journal is not None:
+            journal.on_event(kind, self.totals() | fields)
+            if self._copies is not None and journal.path.is_file():
+                self._copies.push()
+
+    def totals(self) -> dict[str, Any]:
+        """Return this process's sums for the summary."""
+        return self.progress.totals()
+
     async def _leave_folder(self) -> None:
         if self._copies is not None:
             await self._copies.settle()
@@ -456,12 +498,16 @@ class Process(Participant):
             await self._client.leave("stopped", "it joins again, as the run here has changed")
             raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
         self.incarnation = reply.incarnation
+        if self._journal is not None:
+            self._journal.set_clock(reply.clock_s)
         self._report_every_s = reply.report_every_s
         self.apply(reply.view)
 
     async def _entry(self) -> Entry:
         self._entered = entry = await super()._entry()
         _log.info("%s %d is admitted: %s", self.role, self.index, entry)
+        if self._journal is not None:
+            self._journal.generation = entry.generation
         if self._checkpoints is not None and entry.start != "over":
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
             self._checkpoints.generation = entry.generation
@@ -541,8 +587,10 @@ class Process(Participant):
         except OutOfSync as error:
             await self._on_evicted(error, incarnation)
 
-    def _keep_for_history(self, listener: Events, kind: str, fields: dict[str, Any]) -> None:
-        """Queue an event for the coordinator, and pass it on."""
+    def _record(self, listener: Events, kind: str, fields: dict[str, Any]) -> None:
+        """Add an event to the journal, queue it for the coordinator, and pass it on."""
+        if self._journal is not None and kind != "stopped":  # see `_end_journal`
+            self._journal.on_event(kind, fields)
         if hasattr(self, "_entered"):  # before that it has no part in the run
             self._client.outbox.put(kind, fields, self._entered.generation)
         listener(kind, fields)

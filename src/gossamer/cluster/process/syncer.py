@@ -118,6 +118,7 @@ class SyncerProcess(Process):
         self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
         self._rounds = SyncerRounds(self._checkpoints, self._warn)
         self._keep(self._rounds)
+        self._journal = self._new_journal(root)
 
     def _offer(self) -> Offer:
         self._checkpoints.sweep()
@@ -281,7 +282,7 @@ class SyncerProcess(Process):
             "generation": self._entered.generation,
             "merges": max(self._checkpoints.numbers(), default=0),
             "digest": _digest(state),
-            "rates": self._rates.newest,  # it keeps no journal
+            "rates": self._rates.newest,
             **self.totals(),
         }
         assert self.root is not None

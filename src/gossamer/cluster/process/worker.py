@@ -26,7 +26,6 @@ from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.syncer_rounds import PASSED
@@ -73,8 +72,8 @@ class WorkerProcess(Process, Worker):
         worker: the index wanted; None: a free one.
         events: called with each event, such as rounds, joins and losses.
         digests: add a digest of the state to these events.
+        journal: record the events in `folder`.
         evaluates: measure as often as the coordinator says, as there is no launcher that does.
-        journal: write the rounds to `folder`, as there is no launcher that does.
     """
 
     finished = "did the last round"
@@ -98,9 +97,9 @@ class WorkerProcess(Process, Worker):
         events: Events = silent,
         digests: bool = True,
         evaluates: bool = False,
-        journal: bool = False,
+        journal: bool = True,
     ) -> None:
-        Process.__init__(self, job, link, self._on_event)
+        Process.__init__(self, job, link, events)
         self._home = None if folder is None else Home.of(folder)
         if folder is not None and isinstance(self._engine, Engine):
             check_export(self._engine)
@@ -108,9 +107,7 @@ class WorkerProcess(Process, Worker):
         self._reserved_index = 0
         self._digests = digests
         self._evaluates = evaluates
-        self._listener = events
         self._keeps_journal = journal
-        self._journal: Journal | None = None
         self._method = job.method
         self._moments = job.moments
         self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
@@ -201,27 +198,8 @@ class WorkerProcess(Process, Worker):
                 on_saved=(lambda: None) if self._copies is None else self._copies.push,
             )
             if self._keeps_journal:
-                self._journal = Journal(root, self._about_run(), self._warn)
+                self._journal = self._new_journal(root, parameters=self._replica.layout.numel)
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
-
-    def _about_run(self) -> dict[str, Any]:
-        return {
-            "method": self.job.method.name,
-            "worker": self.peer_id,
-            "workers": self.job.training.workers,
-            "rounds": self.job.training.rounds,
-            "seed": self.job.settings.seed,
-            "run_id": self.run_id,
-            "world": "cluster",
-            "settings": self.job.configuration,
-            "recipe": None if self.job.recipe is None else dict(self.job.recipe),
-        }
-
-    def _on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Add an event to the journal, and pass it on."""
-        if self._journal is not None:
-            self._journal.on_event(kind, fields)
-        self._listener(kind, fields)
 
     def _offer(self) -> Offer:
         if self._checkpoints is None:

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
-from gossamer.cluster.storage.remote import METRICS
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.migrations.defaults import former_defaults_in
 from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SYNCER_GLOB, WORKER_GLOB
 
 

@@ -1,102 +1,113 @@
-"""The journal of a worker without a launcher: its rounds, for `gossamer report`."""
+"""The journal of a worker or syncer: its events, from which readers fold the run's record."""
 
 from __future__ import annotations
 
-import json
-import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.totals import RoundTotals
-from gossamer.errors import UnknownVersion
-from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.cluster.storage.fold import RunFold
+from gossamer.cluster.storage.totals import RunClock
+from gossamer.errors import CheckpointError, UnknownVersion
+from gossamer.events import ENDINGS, INCIDENTS
+from gossamer.utils.metrics_file import MetricsFile
 
-KEPT = (
-    "joined",
-    "lost",
-    "warning",
-    "out_of_sync",
-    "rates",
-)  # events that the journal copies
+_HAS_STATE = ("joined", "boundary", "back", "merged", "end")
+_OF_BOUNDARY = ("goodput", "learning_rate", "update_norm")
 
 
 class Journal:
-    """A worker's `metrics.jsonl`: a "round" event for each round, with the totals until then.
+    """A process's `metrics.jsonl`; rounds, merges and the ending have the totals until then.
 
-    A restarted worker appends to the file. It is created at the first boundary, so that a process
-    that is refused leaves nothing behind.
+    A restarted process appends to the file, and its totals continue. The file is created when the
+    process has a state, so that one that is refused leaves nothing behind.
 
     Args:
-        root: the worker's folder.
+        root: the process's folder.
         about: the fields of the "start" event.
-        warn: called once while the file cannot be written; the rounds until then are missing.
+        warn: called once while the file cannot be written; the events until then are missing.
     """
 
     def __init__(self, root: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
-        self.path = root / "metrics.jsonl"
+        self._file = MetricsFile(root)
+        self.path = self._file.path
         self._about = about
         self._warn = warn
-        self._totals: RoundTotals | None = None
+        self._fold: RunFold | None = None
+        self._clock = RunClock()
+        self._offset_s = time.time() - time.monotonic()
+        self._early: list[tuple[str, dict[str, Any]]] = []  # from before it had a state
         self._has_failed = False
+        self.generation = 0
         self.earlier_loss: float | None = None
         """The loss of the last round that earlier processes of this worker did."""
 
+    def set_clock(self, clock_s: float) -> None:
+        """Take the coordinator's present time, as the clocks of machines differ."""
+        self._offset_s = clock_s - time.monotonic()
+
     def on_event(self, kind: str, fields: dict[str, Any]) -> None:
-        """Record an event of the worker; warn once if the file cannot be written."""
+        """Record an event of the process; warn once if the file cannot be written."""
         try:
-            self._note(kind, fields)
-        except (OSError, ValueError) as error:  # the latter: a damaged or unknown line
+            if self._fold is None and kind in _HAS_STATE:
+                self._open()
+            if self._fold is not None:
+                self._note(self._fold, kind, fields)
+            elif kind in ("held_out", *INCIDENTS) and not self._has_failed:
+                self._early.append((kind, fields))
+        except (OSError, CheckpointError, UnknownVersion) as error:
             if not self._has_failed:
                 self._has_failed = True
                 self._warn(f"cannot write {self.path}: {error}; the run continues without it")
 
-    def _note(self, kind: str, fields: dict[str, Any]) -> None:
-        if self._totals is None:
-            if kind not in ("joined", "boundary"):  # it has no state yet, and may never have
-                return
-            rounds = [event for event in self._reopened() if event["kind"] == "round"]
-            self.earlier_loss = rounds[-1].get("train_loss") if rounds else None
-            self._write("start", self._about)
-            self._totals = RoundTotals(1, rounds[-1] if rounds else None)
-        if kind in KEPT:
-            self._write(kind, {"time_s": self._totals.time_s(time.monotonic()), **fields})
-        if kind == "joined":  # skip the rounds that the others did without this worker
-            self._totals.rounds_reported = max(self._totals.rounds_reported, fields["round"])
+    def _open(self) -> None:
+        earlier, run_id = None, None
+        for event in self._file.read():
+            if event["kind"] == "start":
+                run_id = event.get("run_id")
+            elif "totals" in event and run_id == self._about.get("run_id"):
+                earlier = event
+                if event.get("train_loss") is not None:
+                    self.earlier_loss = event["train_loss"]
+        self._file.prepare()
+        self._clock = RunClock(earlier)
+        self._write("start", self._about)
+        self._fold = RunFold(1, earlier, keeps=False)
+        while self._early:
+            self._write(*self._early.pop(0))
+
+    def _note(self, fold: RunFold, kind: str, fields: dict[str, Any]) -> None:
         if kind == "boundary":
-            now_s = time.monotonic() - fields.get("delay_s", 0.0)  # it waited for its checkpoint
-            self._totals.boundary(0, fields, now_s)
-            if (activity := fields.get("activity")) is not None:
-                about = {"worker": self._about["worker"], "round": fields["round"]}
-                self._write("activity", {**about, "time_s": self._totals.time_s(now_s), **activity})
-            for event in self._totals.complete([0], now_s):
-                self._write("round", {**event, "goodput": fields.get("goodput")})
+            self._note_round(fold, fields)
+            return
+        if kind == "joined":  # skip the rounds that the others did without this worker
+            fold.rounds_reported = fields["round"]
+        elif kind in ("merged", *ENDINGS):
+            fold.add(kind, fields, worker=0, time_s=self._clock.time_s())
+            own = {key: fields[key] for key in ("merge", "reason", "failure") if key in fields}
+            fields = own | fold.standing(self._clock.time_s())
+        self._write(kind, fields)
 
-    def _reopened(self) -> list[dict[str, Any]]:
-        """Return the events of earlier sessions, and remove a last line that a kill has torn."""
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        if not self.path.is_file():
-            return []
-        text = self.path.read_text(encoding="utf-8", errors="replace")
-        whole, _, torn = text.rpartition("\n")
-        events = [json.loads(line) for line in whole.split("\n") if line]
-        for event in events:
-            if event.get("schema_version") not in (None, SCHEMA_VERSION):
-                raise UnknownVersion.of(self.path, event["schema_version"], [SCHEMA_VERSION])
-        if torn:
-            write_atomically(self.path, whole + "\n" if whole else "")
-        return events
+    def _note_round(self, fold: RunFold, fields: dict[str, Any]) -> None:
+        index = fields["round"]
+        delay_s = fields.get("delay_s", 0.0)  # it waited for its checkpoint
+        self._clock.start(delay_s)
+        time_s = self._clock.time_s(delay_s)
+        # It may have resumed from an earlier round than the journal's last, or from a later one.
+        fold.rounds_reported = max(index - 1, min(index, fold.rounds_reported))
+        fold.add("boundary", fields, worker=0, time_s=time_s)
+        if (activity := fields.get("activity")) is not None:
+            about = {"worker": self._about["worker"], "round": index, "time_s": time_s}
+            self._write("activity", about | activity, delay_s)
+        for event in fold.complete([0], time_s):
+            self._write("round", event | {key: fields.get(key) for key in _OF_BOUNDARY}, delay_s)
 
-    def _write(self, kind: str, fields: dict[str, Any]) -> None:
-        text = to_json({"schema_version": SCHEMA_VERSION, "kind": kind, **fields}) + "\n"
-        size = self.path.stat().st_size if self.path.exists() else 0
-        try:
-            with self.path.open("a", encoding="utf-8") as file:
-                file.write(text)
-        except OSError:  # the disk is full, and may have taken a part of the line
-            with suppress(OSError):
-                os.truncate(self.path, size)
-            raise
+    def _write(self, kind: str, fields: dict[str, Any], delay_s: float = 0.0) -> None:
+        carried = {
+            "time_s": self._clock.time_s(delay_s),
+            "clock_s": time.monotonic() - delay_s + self._offset_s,
+            "generation": self.generation,
+        }
+        self._file.append(kind, carried | fields)
         self._has_failed = False

@@ -35,12 +35,12 @@ from gossamer.utils.checkpoint_folders import (
     remove,
 )
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.urls import HIDDEN, split_query, without_secrets
 
 WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
-METRICS = "metrics.jsonl"
 
 
 class Home(NamedTuple):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any
 
@@ -124,122 +125,20 @@ class RunTotals:
         }
 
 
-class RoundTotals:
-    """The totals of a run by round; a round is complete when all who take part have done it.
+class RunClock:
+    """The seconds since the first worker began, continued from an event of an earlier session."""
 
-    Args:
-        num_workers: that the run was planned for.
-        earlier: the last "round" or "stopped" event of the session that this one resumes.
-        num_syncers: with the peer ids after the workers'; what they send and record counts too.
-    """
-
-    def __init__(
-        self,
-        num_workers: int,
-        earlier: Mapping[str, Any] | None = None,
-        *,
-        num_syncers: int = 0,
-    ) -> None:
-        self._num_workers = num_workers
-        num_peers = num_workers + num_syncers
-        self._former = [Totals() for _ in range(num_peers)]  # of processes that have ended
-        self._present = [Totals() for _ in range(num_peers)]
-        self._passed: dict[int, int] = {}  # worker: rounds completed
-        self._losses: dict[int, dict[int, float]] = {}  # by round, worker
-        self._began_s: float | None = None
-        self._latest_s = 0.0
-        self.rounds_reported = 0 if earlier is None else int(earlier["round"])
-        self._earlier = Totals() if earlier is None else Totals.of(earlier["totals"])
+    def __init__(self, earlier: Mapping[str, Any] | None = None) -> None:
         self._earlier_s = 0.0 if earlier is None else float(earlier["time_s"])
+        self._began_s: float | None = None
 
-    def started(self, worker: int) -> None:
-        """Note that a worker has a new process; the totals of its previous one are kept."""
-        self._former[worker] = self._former[worker].plus(self._present[worker])
-        self._present[worker] = Totals()
-        self._passed.pop(worker, None)
-
-    def boundary(self, worker: int, fields: Mapping[str, Any], now_s: float) -> None:
-        """Record the report of a worker that has passed a boundary, or has ended."""
+    def start(self, ago_s: float = 0.0) -> None:
+        """Start the clock, unless it runs."""
         if self._began_s is None:
-            self._began_s = now_s
-        self._latest_s = now_s
-        self._present[worker] = Totals.of(fields)
-        completed = int(fields["round"])
-        self._passed[worker] = completed
-        loss = fields.get("loss")
-        if loss is not None and completed > self.rounds_reported:
-            self._losses.setdefault(completed, {})[worker] = float(loss)
+            self._began_s = time.monotonic() - ago_s
 
-    def told(self, peer_id: int, fields: Mapping[str, Any]) -> None:
-        """Record the totals that a syncer reports."""
-        self._present[peer_id] = Totals.of(fields)
-
-    def complete(self, taking_part: Sequence[int], now_s: float) -> list[dict[str, Any]]:
-        """Return an event for each round that all of `taking_part` have newly completed."""
-        if not taking_part:
-            return []
-        done = min(self._passed.get(worker, -1) for worker in taking_part)
-        return [self._round(index, now_s) for index in range(self.rounds_reported + 1, done + 1)]
-
-    def _round(self, index: int, now_s: float) -> dict[str, Any]:
-        losses = self._losses.pop(index, {})
-        self.rounds_reported = index
-        totals = self.totals
-        return {
-            "round": index,
-            "time_s": self.time_s(now_s),
-            "train_loss": sum(losses.values()) / len(losses) if losses else None,
-            "workers": len(losses),
-            "utilization": self.utilization,
-            "samples_total": totals.samples,
-            "bytes_sent_total": totals.bytes_sent,
-            "totals": asdict(totals),
-        }
-
-    def standing(self, now_s: float) -> dict[str, Any]:
-        """Return the fields of a stop's event: the work so far, of incomplete rounds too."""
-        totals = asdict(self.totals)
-        return {"round": self.rounds_reported, "time_s": self.time_s(now_s), "totals": totals}
-
-    def time_s(self, now_s: float) -> float:
-        """Return the seconds since the first worker began, earlier sessions included."""
-        return self._earlier_s + (0.0 if self._began_s is None else now_s - self._began_s)
-
-    @property
-    def totals(self) -> Totals:
-        """Return the totals of all workers and sessions."""
-        total = self._earlier
-        for former, present in zip(self._former, self._present, strict=True):
-            total = total.plus(former).plus(present)
-        return total
-
-    @property
-    def utilization(self) -> float:
-        """Return the share of the workers' time that they spent training."""
-        totals = self.totals
-        return min(1.0, totals.train_time_s / totals.time_s) if totals.time_s > 0 else 0.0
-
-    @property
-    def retries(self) -> int:
-        """Return the most repetitions of collectives by one worker, in this session."""
-        both = [f.plus(p).records for f, p in zip(self._former, self._present, strict=True)]
-        return int(max(records.get("retries", {"count": 0})["count"] for records in both))
-
-    def summary(self) -> dict[str, Any]:
-        """Return the totals' entries of a run's summary; its time is that of the last event."""
-        totals = self.totals
-        workers = self._num_workers
-        return {
-            "samples": totals.samples,
-            "time_s": self.time_s(self._latest_s),
-            "train_time_s": totals.train_time_s / workers,
-            "blocked_time_s": max(0.0, totals.time_s - totals.train_time_s) / workers,
-            "utilization": self.utilization,
-            "bytes_sent": round(totals.bytes_sent / workers),
-            "bytes_sent_total": totals.bytes_sent,
-            "bytes_by_kind": totals.bytes_by_kind,
-            "failed_transfers": totals.failed_transfers,
-            "retries": self.retries,
-            "failed_exchanges": int(totals.records.get("failed_exchanges", {"count": 0})["count"]),
-            "records": totals.records,
-        }
+    def time_s(self, ago_s: float = 0.0) -> float:
+        """Return the run's time, now or so many seconds ago."""
+        if self._began_s is None:
+            return self._earlier_s
+        return self._earlier_s + time.monotonic() - ago_s - self._began_s
