@@ -162,9 +162,11 @@ def _print_incidents(histories: Sequence[RunHistory]) -> None:
 def write_page(folder: Path) -> None:
     """Write the page of a run or comparison into its folder, and say where it is."""
     from gossamer.report.followed import read_runs
+    from gossamer.report.records import whole_runs
     from gossamer.report.run_folder import write_file
 
-    for path, page in _page(*read_runs([folder]), None, [folder]).items():
+    records, histories = read_runs([folder])
+    for path, page in _page(whole_runs(records), histories, None, [folder]).items():
         write_file(path, page)
         print_note(f"open the report in a browser: {path.resolve().as_uri()}")
 

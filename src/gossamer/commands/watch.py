@@ -74,6 +74,7 @@ def watch(
 def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[[], Page]:
     """Return a function that makes the current page of runs in folders, or at an address."""
     from gossamer.report.page import Page
+    from gossamer.report.records import whole_runs
     from gossamer.report.time_left import RoundTimer
 
     read = _reader(runs, certs, proxy)
@@ -82,7 +83,8 @@ def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[
 
     def newest() -> Page:
         with one_at_a_time:
-            records, histories = read()
+            entries, histories = read()
+            records = whole_runs(entries)
             found = {record.label: pace.progress(record, time.monotonic()) for record in records}
         progress = {label: known for label, known in found.items() if known is not None}
         title = "Gossamer: " + ", ".join(runs)

@@ -15,7 +15,8 @@ from gossamer.cluster.coordinator.store import Store, check_store_version, is_in
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
-from gossamer.report.worker_folders import worker_folders
+from gossamer.utils.metrics_file import METRICS
+from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -88,7 +89,8 @@ def _is_main_file(file: Path) -> bool:
 
 
 def _has_journals(path: Path) -> bool:
-    return path.is_dir() and ((path / "metrics.jsonl").exists() or bool(worker_folders(path)))
+    patterns = METRICS, f"{WORKER_GLOB}/{METRICS}", f"{WORKER_GLOB}/{SUMMARY}"
+    return any(any(path.glob(pattern)) for pattern in patterns)
 
 
 def stored_history(path: Path) -> RunHistory | None:
