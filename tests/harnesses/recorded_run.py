@@ -89,7 +89,6 @@ class Scenario:
         assert [span.worker for span in dead] == [1], dead
         worked = [s for s in run.spans() if s.worker == 1 and s.activity not in (DEAD, JOINING)]
         assert worked[0].start_s < dead[0].start_s < dead[0].end_s < worked[-1].end_s
-        assert sorted(run.sites) == [0, 1]
         journals = [RunFolder(path.parent).events() for path in self.folder.glob("*/metrics.jsonl")]
         assert len(journals) == (2 if self.method == "diloco" else 3)
         for events in journals:
@@ -132,7 +131,7 @@ class Scenario:
             self._worker(1)
             return
         (started,) = [e for e in RunFolder(self.folder).events("started") if e["worker"] == 1]
-        (pid,) = re.findall(r"(?:pid|process) (\d+)", started["place"])
+        (pid,) = re.findall(r"process (\d+)", started["place"])
         os.kill(int(pid), signal.SIGKILL)
 
     def _is_back(self) -> bool:

@@ -52,7 +52,7 @@ class StoredJournal:
 
 def journals_in(folder: Path) -> list[StoredJournal]:
     """Return the journals in a run's folder, or a worker's with those of the syncers beside it."""
-    own = None if (folder / "config.toml").is_file() else StoredJournal.read(folder)
+    own = StoredJournal.read(folder)
     home = folder.resolve().parent if own is not None and own.role == "worker" else folder
     paths = [*sorted(folder.glob(WORKER_GLOB)), *sorted(home.glob(SYNCER_GLOB))]
     return [journal for journal in (own, *map(StoredJournal.read, paths)) if journal is not None]

@@ -98,7 +98,7 @@ class Record:
         state: "finished", "running", "stopped after round 7", or how it has failed.
         events: of its `metrics.jsonl`.
         pairs: the rates that its processes achieved; of a worker those to it and to the syncers.
-        sites: each worker's figures in each round of a real run; see `RunFold.sites`.
+        sites: each worker's figures in each round, if read from journals; see `RunFold.sites`.
         abandoned: such rows of the rounds that the run has gone back behind.
         run: in a worker's record, that of its whole run.
     """
@@ -355,6 +355,8 @@ def _records_in(folder: Path) -> list[Record]:
 def _run_record(run: RunFolder, label: str | None = None) -> Record:
     settings = run.settings()
     events = run.events()
+    if settings.get("run.world") == "cluster":
+        events = _without_repeats(events)
     if run.is_finished:
         row, state = row_of(run), "finished"
         state = state if row["failure"] is None else f"failed: {row['failure']}"
@@ -362,18 +364,7 @@ def _run_record(run: RunFolder, label: str | None = None) -> Record:
         row, state = row_so_far(settings, events), _state(run.path, events)
     name = label or str(settings["method.name"])
     pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
-    row = {"label": name, **row}
-    record = Record(printable(name), run.path, row, settings, state, events, pairs)
-    if not (record.is_real and (gathered := gathered_runs(journals_in(run.path)))):
-        return record
-    fold = gathered[0].fold()  # the launcher has written the rounds, but not each site's figures
-    measured = {event["round"] for event in record.of("measure")}
-    events = _without_repeats(events)
-    if more := [e for e in fold.events() if e["kind"] == "measure" and e["round"] not in measured]:
-        ends = {event["round"]: event["time_s"] for event in record.of("round")}
-        events += [e | {"time_s": ends.get(e["round"], e["time_s"])} for e in more]
-        events.sort(key=lambda event: event.get("time_s", 0.0))
-    return replace(record, events=events, sites=fold.sites(), abandoned=fold.abandoned)
+    return Record(printable(name), run.path, {"label": name, **row}, settings, state, events, pairs)
 
 
 def _without_repeats(events: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -381,10 +372,12 @@ def _without_repeats(events: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     kept = []
     following = float("inf")
     for event in reversed(events):
+        if event["kind"] in ("round", "measure") and event["round"] >= following:
+            continue
         if event["kind"] == "round":
-            if event["round"] >= following:
-                continue
             following = event["round"]
+        elif event["kind"] == "rollback":
+            following = min(following, event["to_round"] + 1)
         kept.append(event)
     return kept[::-1]
 

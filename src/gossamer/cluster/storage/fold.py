@@ -1,8 +1,7 @@
 """The fold of the events of any set of processes into the record of their run.
 
 It has no clock and no disk. Launchers and journals feed it as the run goes, and take each round
-from `complete`. Readers feed it from gathered journals or the coordinator's history, in the order
-of time, and take `events`.
+from `complete`. Readers feed it from gathered journals, in the order of time, and take `events`.
 
 Rounds that the run does again, after a rollback or a resume from an earlier checkpoint, move to
 `abandoned`. Their samples, bytes and time stay in the totals, as they were spent.
