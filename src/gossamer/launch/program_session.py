@@ -306,14 +306,6 @@ class ProgramSession(Session):
                 self._cannot_write = True
                 self._view.say(f"cannot write {METRICS}: {error}; the run continues without it")
 
-    async def run(self) -> dict[str, Any]:
-        """Run and return the summary; see `Session.run`."""
-        try:
-            return await super().run()
-        except RunFailed as error:
-            self._record("failed", {"reason": str(error)})
-            raise
-
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._restarts_exhausted |= kind == "given_up"
         if kind == "says":
@@ -394,7 +386,9 @@ class ProgramSession(Session):
                 why = "they have died too often; see above, and worker-*/log.txt"
             elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
-            raise RunFailed(f"the programs have ended before the run: {why}")
+            reason = f"the programs have ended before the run: {why}"
+            self._record("failed", {"reason": reason})
+            raise RunFailed(reason)
         figures = self._folded()
         if missing := ", ".join(map(str, figures["missing"])):
             self._view.say(
