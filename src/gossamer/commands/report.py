@@ -119,7 +119,7 @@ def report(
             {
                 "schema_version": SCHEMA_VERSION,
                 "rows": [entry.row for entry in entries],
-                "runs": [{**record.row, "state": record.state} for record in records],
+                "runs": [{**run.row, "label": run.label, "state": run.state} for run in records],
                 "pairs": pairs,
                 "files": written,
             }
