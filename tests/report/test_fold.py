@@ -100,6 +100,7 @@ def test_rounds_that_a_journal_has_twice_count_once(tmp_path: Path) -> None:
         assert [point.value for point in record.points("train_loss")] == [3.0, 2.0]
         assert (record.row["samples"], record.state) == (40, "failed: no disk")
     assert [row["round"] for row in loaded.runs[0].abandoned] == [2, 3]
+    assert [event["worker"] for event in loaded.runs[0].of("lost")] == [0]  # seen by no peer
 
 
 def test_journals_without_a_common_clock_are_aligned_by_rounds(tmp_path: Path) -> None:

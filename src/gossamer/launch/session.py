@@ -289,6 +289,8 @@ class Session(ABC):
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         if kind == "warning" and self._repeats_advice(fields["message"]):
             return
+        if kind == "lost":
+            return  # a peer cannot tell a stop from a crash; the coordinator's event has the cause
         if kind == "boundary":
             self._on_boundary(worker, fields)
             return

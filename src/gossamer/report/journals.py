@@ -109,6 +109,7 @@ class GatheredRun:
         """Yield a journal's events in the form in which its processes emitted them."""
         launched_s = self._launched[0]["clock_s"] if self._launched else float("inf")
         activity: Event | None = None
+        last: Event = {}
         for event in (event for life in self._peers[peer_id].lives for event in life):
             kind, clock_s = event["kind"], event["clock_s"]
             fields = event
@@ -122,11 +123,16 @@ class GatheredRun:
                 boundary = {"kind": "boundary", "loss": event["train_loss"], "activity": own}
                 yield clock_s, peer_id, fields | boundary
             elif kind == "start":
+                # No peer notices the death of a process that is replaced at once.
+                has_died = "generation" in last and last["kind"] not in ("end", "stopped")
+                if has_died and clock_s < launched_s:
+                    yield last["clock_s"], peer_id, {"kind": "lost"}
                 yield clock_s, peer_id, {"kind": "resumed"}
             elif kind in ("lost", "joined") and clock_s >= launched_s:
-                continue  # the launcher has the coordinator's events, which know the cause
+                pass  # the launcher has the coordinator's events, which know the cause
             elif kind != "lost" or not self._has_left(event["worker"], clock_s):
                 yield clock_s, peer_id, fields
+            last = event
 
     def _has_left(self, peer_id: int, clock_s: float) -> bool:
         """Return whether a process that a peer saw go at this time has shut down gracefully."""
