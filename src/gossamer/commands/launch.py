@@ -162,16 +162,20 @@ def launch(
         }
         _launch_program(asked, changes, out, resume, json=json, metrics=metrics)
         return
-    if cpus is not None:
-        raise ConfigError(f"--cpus is for a program; for a recipe add --set run.threads={cpus}")
+    _refuse_program_options(cpus, method if resume else None)
     asked_of_train = {"workers": workers, "rounds": rounds}
     changes += [f"train.{key}={n}" for key, n in asked_of_train.items() if n is not None]
-    if method is not None:
-        raise ConfigError("--method is for a program; for a recipe add --set method.KEY=VALUE")
     where: On = on or "local"
     _launch_recipe(
         _plan(recipe, changes, out, resume, where), where, gpus, json=json, metrics=metrics
     )
+
+
+def _refuse_program_options(cpus: int | None, method: str | None) -> None:
+    if cpus is not None:
+        raise ConfigError(f"--cpus is for a program; for a recipe add --set run.threads={cpus}")
+    if method is not None:
+        raise ConfigError("--method is for a program; for a recipe add --set method.KEY=VALUE")
 
 
 def _launch_program(

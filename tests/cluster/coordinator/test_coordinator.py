@@ -773,7 +773,7 @@ async def test_two_coordinators_do_not_share_a_store_or_a_port(tmp_path: Path) -
         with pytest.raises(ConfigError, match="cannot listen"):
             await second.start()
         await second.close()
-    with pytest.raises(ConfigError, match=r"configuration\.seed was 0 and is now 1"):
+    with pytest.raises(ConfigError, match=r"configuration: seed was 0 and is now 1"):
         Coordinator(settings(tmp_path, configuration={**RECIPE, "seed": 1}))
 
 

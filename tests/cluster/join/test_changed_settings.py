@@ -84,6 +84,8 @@ def test_a_plateau_keeps_its_reductions_and_takes_other_betas() -> None:
     first.rates(3, 1.0)
     assert set(edited.values.resume(edited.load(first))) == {"optimizer.lr", "optimizer.betas"}
     assert (edited.group["lr"], edited.group["betas"]) == (pytest.approx(0.0025), (0.5, 0.9))
+    restored = Hyperparameters(UserOptimizer(first.optimizer), first.paced)  # by its program
+    assert not restored.resume(first.values.state())
 
 
 def session(
@@ -152,7 +154,7 @@ def test_a_lost_store_keeps_the_former_rule_of_slow_links(tmp_path: Path) -> Non
     session(tmp_path, gm.GASLoC(**given, overlaps_slow_links=False), 1, 0.01)
     for file in tmp_path.glob("run.sqlite*"):
         file.unlink()
-    with pytest.warns(UserWarning, match="resuming run"):
+    with pytest.warns(UserWarning, match="resuming run|joining that one"):
         _, changes = session(tmp_path, gm.GASLoC(**given), 2, 0.01)
     assert set(changes) == {"train.rounds", "scheduler.T_max"}
 

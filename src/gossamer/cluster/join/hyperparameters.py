@@ -50,6 +50,9 @@ class Hyperparameters:
         self._optimizer = optimizer
         self._schedule = schedule
         self._own = self._read()
+        has_stepped = any(getattr(own, "last_epoch", 0) for _, own in self._schedulers())
+        if has_stepped or _has_trained(optimizer):  # the program has loaded a decayed rate itself
+            self._own = self._constants()
         self._used = dict(self._own)
         self._former: dict[str, list[Any]] = {}  # values that changes of the run have replaced
         self._outdated: dict[str, Any] = {}  # such values that the program had when it joined
@@ -67,7 +70,6 @@ class Hyperparameters:
             self._keep(differences)
             return {}
         self._outdated = {}
-        self._used = dict(self._own)
         for key, (old, _) in differences.items():
             self._former[key] = [*self._former.get(key, ()), old]
         is_replayed = self._schedule is not None and self._schedule.replay()
@@ -99,7 +101,7 @@ class Hyperparameters:
 
     def _keep(self, differences: Changes) -> None:
         """Use the stored values in place of the program's."""
-        self._used = self._own | {key: stored for key, (stored, _) in differences.items()}
+        self._used |= {key: stored for key, (stored, _) in differences.items()}
         places = self._places()
         for key, (stored, _) in differences.items():
             if self._schedule is None or not _is_rate(key):  # a schedule brings its own rates
@@ -108,11 +110,15 @@ class Hyperparameters:
     def _compare(self, saved: Mapping[str, Any] | None) -> Changes:
         """Return the stored and the program's value wherever they differ."""
         if saved is None:  # up to 0.3.0: only what loading the schedule has overwritten is known
-            places = self._places()
-            saved = {"used": {k: v for k, v in self._read().items() if places[k].is_constant}}
+            saved = {"used": self._constants()}
         self._former = dict(saved.get("former", {}))
         used = saved["used"]
+        self._used = used | self._own
         return {key: [used[key], v] for key, v in self._own.items() if used.get(key, v) != v}
+
+    def _constants(self) -> dict[str, Any]:
+        places = self._places()
+        return {key: value for key, value in self._read().items() if places[key].is_constant}
 
     def _read(self) -> dict[str, Any]:
         values = {}
@@ -168,6 +174,12 @@ def overruled_warning(overruled: Changes) -> str:
         f"this worker takes the run's {values} in place of its program's; to change them, stop "
         f"the run, and start all sites with the new values"
     )
+
+
+def _has_trained(optimizer: UserOptimizer) -> bool:
+    """Return whether an optimizer has the state of earlier steps; Adagrad has one from step 0."""
+    states = (s for own in optimizer.optimizers for s in getattr(own, "state", {}).values())
+    return any(isinstance(state, Mapping) and state and state.get("step", 1) for state in states)
 
 
 def _numbered(name: str, index: int) -> str:
