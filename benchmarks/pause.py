@@ -10,6 +10,7 @@ the runs, of the median over both workers and all rounds but the first two and t
     torchft      its `DiLoCo` over gloo; only with --torchft, an interpreter that has torchft 0.2
     gossamer     `gm.join` with `diloco`
     a codec      the same with that codec, such as int8 or topk:0.01
+    unguarded    the same as gossamer, with update_guard=false
     tls          the same as gossamer, with certificates
     checkpoint   the same as gossamer, with a checkpoint in each round. Rounds last --round-s, so
                  that the disk is done. Beside it is the time to copy the state once.
@@ -67,7 +68,13 @@ class Trial:
     @property
     def codec(self) -> str:
         """Return the codec of a run with Gossamer."""
-        return "none" if self.system in ("gossamer", "tls", "checkpoint") else self.system
+        is_plain = self.system in ("gossamer", "unguarded", "tls", "checkpoint")
+        return "none" if is_plain else self.system
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """Return the settings of Gossamer's method."""
+        return {"inner_steps": 1, "codec": self.codec, "update_guard": self.system != "unguarded"}
 
     @property
     def certificates(self) -> str | None:
@@ -180,7 +187,7 @@ def with_gossamer(loop: Loop, worker: int) -> None:
     trial = loop.trial
     with gm.join(
         trial.address,
-        method=gm.DiLoCo(inner_steps=1, codec=trial.codec),
+        method=gm.DiLoCo(**trial.settings),
         model=loop.model,
         optimizer=loop.optimizer,
         worker=worker,
@@ -231,7 +238,8 @@ def server_of(trial: Trial, python: str) -> list[str] | None:
         return None
     if trial.system == "torchft":
         return [python, "-c", LIGHTHOUSE, trial.address, str(WORKERS)]
-    command = [*GOSSAMER, "coordinator", "--method", f"diloco:inner_steps=1,codec={trial.codec}"]
+    settings = ",".join(f"{name}={value}".lower() for name, value in trial.settings.items())
+    command = [*GOSSAMER, "coordinator", "--method", f"diloco:{settings}"]
     command += ["--workers", str(WORKERS), "--rounds", str(trial.rounds)]
     command += ["--listen", trial.address, "--store", f"{trial.folder}/store.sqlite"]
     if trial.certificates is not None:

@@ -25,6 +25,7 @@ GossamerError
 │   └── InvariantViolated         an internal consistency check failed
 ├── RunFailed                     the run cannot continue (exit 3)
 │   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
+│   ├── UpdatesRejected           a worker leaves, as its updates are outliers again and again
 │   └── TooLate                   it has ended without this process, which holds no result
 └── Interrupted                   stopped by the user; a checkpoint exists (exit 130)
 """
@@ -180,6 +181,10 @@ class InvariantViolated(SimulationError):
 
 class RunFailed(GossamerError):
     """The run cannot continue."""
+
+
+class UpdatesRejected(RunFailed):
+    """A worker leaves the run, as the update guard has dropped too many of its updates."""
 
 
 class TooLate(RunFailed):

@@ -27,6 +27,7 @@ from gossamer.sim.faults.settings import (
     Partition,
     SlowPhase,
     StuckTraining,
+    WildUpdate,
 )
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network, PairLink, WorkerLink
@@ -42,6 +43,7 @@ DEADLINES_PER_FAULT = 4
 to leave out is known, and one in each of the two rounds that were planned with it."""
 FAULTY_DEADLINES = 6  # until the coordinator knows that a worker is mislabelling, and not slow
 LARGE = 4_000_000  # parameters that a case with slow links is charged with
+WILD, SOUND_MAX = 1e6, 100.0  # the noise of a wild update; the largest parameter without one
 MIX_DEADLINES = 4  # that a round of gossip may wait for a peer: two mixes, in two phases each
 
 METHODS: tuple[Method, ...] = (
@@ -117,6 +119,7 @@ class FaultCase:
         if self._reduces_all and len(self._struck) < self.workers:
             most_s = DEADLINES_PER_FAULT * self.deadline_s
         costs_s = [min(span_s, most_s) + self.deadline_s for span_s in self.spans_s]
+        costs_s += [self.deadline_s / 2] * len(faults.wild_updates)  # it waits for its peers
         if self.faulty is not None:  # it is left out twice, or waited for in each mix
             costs_s += [2 * FAULTY_DEADLINES * self.deadline_s] if self._reduces_all else []
             round_s += 0.0 if self._reduces_all else MIX_DEADLINES * self.deadline_s
@@ -162,6 +165,7 @@ class FaultCase:
         check(bool(result.workers), "it ended without anybody who did the last round")
         rows = result.parameters[list(result.workers)]
         check(bool(torch.isfinite(rows).all()), "values that are not finite")
+        self._check_updates(result, rows)
         if self._reduces_all:
             check(all(torch.equal(rows[0], row) for row in rows), "workers that do not agree")
         took_s = result.summary["time_s"]
@@ -188,6 +192,13 @@ class FaultCase:
             due = list(range(self.rounds * INNER_STEPS))
             check(task.done[worker] == due, f"worker {worker} did not do each step once")
         return "some were lost" if lost else "nobody was lost"
+
+    def _check_updates(self, result: SimulationResult, rows: Tensor) -> None:
+        """Check that wild updates, and no others, were dropped."""
+        dropped = [event for event in result.history if event["kind"] == "update_rejected"]
+        if self.faulty is None:  # what it sends may throw others off
+            check(all(event["norm"] > SOUND_MAX for event in dropped), f"false alarm: {dropped}")
+            check(float(rows.abs().max()) < SOUND_MAX, "a wild update has reached the model")
 
     @property
     def _struck(self) -> set[int]:
@@ -243,6 +254,10 @@ def random_fault_case(seed: int) -> FaultCase:
         at_s = round(draw.uniform(0.001, 1.5 * length_s), 3)
         drawn["crashes"] = _all_crash(draw, workers, at_s, deadline_s, drawn.get("crashes", []))
         spans_s += [crash.return_after for crash in drawn["crashes"]]
+    wild = Draw("wild update", seed)  # a stream of its own, so that a seed keeps its other faults
+    if wild.random() < 0.5:
+        worker, start_s = wild.randint(0, workers - 1), round(wild.uniform(0.0, length_s), 3)
+        drawn["wild_updates"] = [WildUpdate(worker=worker, start=start_s, scale=WILD)]
     return FaultCase(
         seed, method, workers, rounds, deadline_s, draw.choice([0.0, 0.01, 0.3]),
         Faults(**drawn), tuple(spans_s),

@@ -228,7 +228,10 @@ def test_a_diverged_workers_message_is_shortened() -> None:
     sound = float(run(SparseLoCo(inner_steps=1), rounds=1).parameters[0].norm())
     free, bounded = (
         float(run(method, task=task, rounds=1).parameters[0].norm())
-        for method in (SparseLoCo(inner_steps=1), SparseLoCo(inner_steps=1, norm_ratio_max=2))
+        for method in (
+            SparseLoCo(inner_steps=1, update_guard=False, norm_ratio_max=bound)
+            for bound in (None, 2)
+        )
     )
     assert sound < bounded < 2 * sound < free / 1000
 

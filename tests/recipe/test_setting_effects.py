@@ -69,6 +69,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "faults.crashes": ([{"worker": 0, "start": "1s"}], SIMULATED),
     "faults.joins": ([{"start": "1s"}], SIMULATED),
     "faults.leaves": ([{"worker": 0, "start": "1s"}], SIMULATED),
+    "faults.wild_updates": ([{"worker": 0, "start": "0s"}], SIMULATED),
     "faults.chaos": ({"chips": 100}, SIMULATED),
     "faults.outage_rate": (1, SIMULATED),
     "faults.hang_rate": (1, SIMULATED),

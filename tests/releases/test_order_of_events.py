@@ -39,6 +39,7 @@ def test_a_round_has_the_events_of_released_tapes(
 
     note("compute")
     note("recv")
-    method = gm.build_method(name, {"inner_steps": 4, "codec": codec})
+    # Released tapes are replayed without the update guard.
+    method = gm.build_method(name, {"inner_steps": 4, "codec": codec, "update_guard": False})
     gm.simulate(method=method, task=TinyMLP(num_hidden=128), workers=2, rounds=1)
     assert "".join(calls) == RELEASED[name, codec]

@@ -91,8 +91,9 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
     async def taped_method(self: SimWorker, state: MethodState) -> None:
         entry = self._newest_view().entry(self.peer_id)
         assert entry is not None and self._ctx is not None
+        about = entry.model_dump(exclude={"worker", "attempt"})
         try:
-            with taped.part(self._ctx, **entry.model_dump(exclude={"worker", "attempt"})):
+            with taped.part(self._ctx, **about, guards_updates=True):
                 await run_method(self, state)
         except asyncio.CancelledError:
             taped.killed(self.peer_id)

@@ -108,6 +108,20 @@ def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     assert torch.equal(stacked(outcomes), parameters)
 
 
+class OneBadBatch(Quadratic):
+    def noise_at(self, worker: int, step: int) -> Tensor:
+        return super().noise_at(worker, step) + 1e6 * ((worker, step) == (1, 5))
+
+
+@pytest.mark.parametrize("name", ["gasloc", "local_mixvr", "streaming_diloco", "decoupled_diloco"])
+def test_a_replay_drops_the_updates_that_the_run_dropped(name: str, run: Path) -> None:
+    job = replace(job_of(name, optimizer="sgd", clip_norm=0), task=OneBadBatch())
+    job = replace(job, method=METHODS[name](inner_steps=INNER_STEPS))
+    result = simulate(method=job.method, task=job.task, training=job.training, seed=job.seed)
+    assert any(event["kind"] == "update_rejected" for event in result.history)
+    assert torch.equal(stacked(replayed(run, job)), result.parameters)
+
+
 def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
     method = METHODS["gasloc"](inner_steps=INNER_STEPS, local_steps="by_time")
     job = replace(job_of("gasloc"), method=method)

@@ -166,6 +166,19 @@ async def send_contributions(
     return Flight(tag, workers, chunks, kept, transfers, traffic, sent_bytes)
 
 
+def note_clipped(ctx: Context, workers: Sequence[int]) -> None:
+    """Count the contributions that `norm_ratio_max` has scaled down, and warn of their senders."""
+    if workers:
+        ctx.record("clipped_contributions", float(len(workers)))
+    for worker in workers:
+        ctx.warn_once(
+            f"clipped {worker}",
+            f"a contribution of worker {worker} is scaled down to {ctx.norm_ratio_max:g} times the "
+            f"median norm (norm_ratio_max). Further ones are only counted, in the summary's "
+            f"clipped_contributions",
+        )
+
+
 async def average_chunk(
     ctx: Context, flight: Flight, contributions: Mapping[int, Tensor]
 ) -> Averaged:
@@ -178,8 +191,7 @@ async def average_chunk(
     # Means in buffers and distances may be next to 0 on some workers only; all are around 1.
     usual = 0.0 if flight.traffic is PAYLOAD else math.sqrt(given[0].numel())
     taken = await ctx.compute(clipped, given, ctx.norm_ratio_max, usual=usual)
-    if (num_clipped := sum(a is not b for a, b in zip(given, taken, strict=True))) > 0:
-        ctx.record("clipped_contributions", float(num_clipped))
+    note_clipped(ctx, [w for w, a, b in zip(givers, given, taken, strict=True) if a is not b])
     if flight.tag.kind in _OUTER_GRADIENTS:
         found = await ctx.compute(has_equals, given)
         flight.equals.extend([] if found is None else [found])

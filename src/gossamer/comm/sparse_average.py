@@ -15,7 +15,7 @@ from gossamer.codec.chunks import CHUNK_VALUES, ChunkFormat
 from gossamer.comm.checks import clipped, has_equals
 from gossamer.comm.collectives import all_gather_until_agreed
 from gossamer.comm.context import Context, Round
-from gossamer.comm.segments import EQUAL_WORK
+from gossamer.comm.segments import EQUAL_WORK, note_clipped
 from gossamer.comm.shown import encoding_errors
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.sharding import gathered
@@ -70,8 +70,7 @@ class SparseAverage:
         if await ctx.compute(has_equals, payloads):
             ctx.record(EQUAL_WORK, 1.0)
         scales = await ctx.compute(_scales, form, payloads, ctx.norm_ratio_max)
-        if num_clipped := sum(scale < 1 for scale in scales):
-            ctx.record("clipped_contributions", float(num_clipped))
+        note_clipped(ctx, [w for w, scale in zip(counted, scales, strict=True) if scale < 1])
         await ctx.compute(
             form.subtract_mean,
             point,

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
+from gossamer.migrations.defaults import WITHOUT_GUARD
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
@@ -19,7 +20,7 @@ from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 S = TypeVar("S", bound=MethodState)
 
-PROGRESS = ("steps_completed", "samples_completed", "learning_rate")
+PROGRESS = ("steps_completed", "samples_completed", "learning_rate", "update_history")
 _OWN = "residuals"  # of each worker alone: no donor gives them
 
 
@@ -160,12 +161,13 @@ def below(prefix: str, named: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def progress_of(replica: Replica) -> dict[str, Any]:
-    """Return a replica's steps, samples and learning rate, as plain values."""
+    """Return a replica's steps, samples, learning rate and update history, as plain values."""
     return {name: getattr(replica, name) for name in PROGRESS}
 
 
 def set_progress(replica: Replica, saved: Mapping[str, Any]) -> None:
     """Restore a replica's progress from the result of `progress_of`."""
+    saved = {**WITHOUT_GUARD, **saved}
     for name in PROGRESS:
         setattr(replica, name, saved[name])
 

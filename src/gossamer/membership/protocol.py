@@ -322,6 +322,18 @@ class RestoreRequest(FromProcess):
     fingerprint: Identity
 
 
+class UpdateNorms(Message):
+    """The norms of a worker's updates, 0 where unknown; see `gossamer.runtime.guard`."""
+
+    round: Counter = 0  # index of the round of its newest check
+    step: Counter = 0  # inner steps of that round until then
+    newest: float = 0.0  # the largest of that round and the one before, unless it was dropped
+    usual: float = 0.0
+    largest: float = 0.0
+    first_loss: float | None = None
+    is_off: bool = False
+
+
 class Figures(Message):
     """A worker's statistics, which its reports carry and the status shows."""
 
@@ -334,6 +346,8 @@ class Figures(Message):
     hidden_s: Seconds = 0.0  # of training, with communication behind it
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
+    trains: bool = False  # steps are under way
+    update_norms: UpdateNorms | None = None
 
 
 class Effort(Message):
@@ -404,7 +418,6 @@ class Standing(Figures):
     rounds_completed: Counter
     progress: Counter  # steps trained, transfers finished, waits begun and ended
     waiting: bool = False  # for a peer, by a wait with a deadline of its own, and does not train
-    trains: bool = False  # steps are under way
     busy: Busy | None = None
     starting: bool = False  # has a state, and has done no step on it
     repeats: bool = False  # an average of this round has failed, or waited for a deadline

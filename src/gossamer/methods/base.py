@@ -69,7 +69,7 @@ class Method(Settings):
     model_config = ConfigDict(ignored_types=(Sends,))  # `sends = Sends()` needs no annotation
 
     name: ClassVar[str]
-    since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max",)
+    since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max", "update_guard")
     State: ClassVar[Any] = names.StateClass()
 
     inner_steps: int = Field(
@@ -90,6 +90,12 @@ class Method(Settings):
         "only with topk; needs a small outer_momentum",
     )
 
+    update_guard: bool | None = Field(
+        None,
+        description="a worker drops an update that is ten times as large as its recent ones and "
+        "its peers'; left out: true, except in a run that was begun before 0.4.0",
+        json_schema_extra=SHARED,
+    )
     norm_ratio_max: float | None = Field(
         None,
         gt=1,
@@ -157,6 +163,10 @@ class Method(Settings):
     def bounds_norms(self) -> bool:
         """Return whether the method's mixes heed `norm_ratio_max`."""
         return not self.num_syncers
+
+    def guards_updates(self, *, by_default: bool = True) -> bool:
+        """Return whether workers drop their outliers; see `gossamer.runtime.guard`."""
+        return by_default if self.update_guard is None else self.update_guard
 
     def identity(self) -> dict[str, Any]:
         """Return the method and its settings as JSON: what processes and checkpoints must share.

@@ -12,6 +12,9 @@ M = TypeVar("M")
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
 
+WITHOUT_GUARD = {"update_history": {"is_off": True}}
+"""What a checkpoint of 0.3.0 or earlier lacks: its run continues without the update guard."""
+
 
 def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int]:
     """Return those of a stored method's settings that its user may never have written."""

@@ -271,6 +271,8 @@ class Player:
             settle(state, self.replica)
         self._ctx.encoding = method.encoding(state)
         self._ctx.recorder = self.recorder
+        if self.part.about.get("guards_updates"):
+            self._ctx.guard_updates(state, None)
         run = method.run if self.is_worker else method.run_syncer
         self.task = asyncio.create_task(run(self._ctx, state), name=f"peer-{self.peer_id}")
 

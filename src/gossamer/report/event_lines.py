@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.units import format_bytes, format_duration, format_megabits
 
@@ -34,6 +35,8 @@ def event_line(
     if kind == "rates":
         return _rates_line(fields["sources"])
     peer_id = fields.get("worker")
+    if kind in GUARD_EVENTS:
+        return alarm_line(kind, fields, "this worker" if peer_id is None else name(peer_id))
     line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))
     if line is not None:
         return line

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from gossamer.errors import RunFailed
 from gossamer.report.alone import words_of_target
 from gossamer.report.over_seeds import words_over_seeds
+from gossamer.runtime.guard.divergence import RISE
 from gossamer.utils.units import format_duration
 
 if TYPE_CHECKING:
@@ -81,7 +82,8 @@ def failure(rounds: Events, measured: Events) -> str | None:
     if evaluated[-1] is None:
         return "its eval loss is not finite"
     losses, what = (evaluated, "eval") if len(evaluated) > 1 else (trained, "training")
-    if _rose(losses) and _rose([*trained[:1], evaluated[-1]]):
+    has_exploded = evaluated[-1] > RISE * (evaluated[0] or 0.0) > 0  # perhaps in the first round
+    if has_exploded or (_rose(losses) and _rose([*trained[:1], evaluated[-1]])):
         return f"its {what} loss rose from {losses[0]:.3f} to {losses[-1]:.3f}"
     return None
 

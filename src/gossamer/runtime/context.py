@@ -52,6 +52,8 @@ from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
+from gossamer.runtime.guard.judge import Judge
+from gossamer.runtime.guard.updates import UpdateGuard
 from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer
 from gossamer.runtime.letterbox import LetterKey
 from gossamer.runtime.mailbox import LOOKS, Average, Key
@@ -139,6 +141,7 @@ class WorkerContext(Outlet, Mail):
     takes_means_early: bool = False
     bounds_predictions: bool = True
     needed_ahead: Callable[[], int] | None = None
+    _guard: UpdateGuard | None = None
 
     def __init__(
         self,
@@ -165,6 +168,7 @@ class WorkerContext(Outlet, Mail):
         endpoint_copies: bool = False,
     ) -> None:
         self.worker = worker
+        self.spec = spec
         self.num_workers = spec.num_workers
         self.num_rounds = spec.num_rounds
         self.syncers = tuple(range(spec.num_workers, spec.num_planned))
@@ -212,6 +216,14 @@ class WorkerContext(Outlet, Mail):
         other.recorder = None
         return other
 
+    def guard_updates(self, state: MethodState, judge: Judge | None) -> None:
+        """Check all training from now on, before the method sees it; see `UpdateGuard`."""
+        self._guard = UpdateGuard(self, self._parts, state, judge)
+
+    def end_guard(self) -> None:
+        """Free the guard's memory, as the method has ended."""
+        self._guard = None
+
     def end_method(self) -> None:
         """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
         self.encoding = Encoding()
@@ -252,9 +264,18 @@ class WorkerContext(Outlet, Mail):
             out = kwargs.get("out")
             if isinstance(out, Tensor) and out.is_meta:
                 return cast(R, out)  # as it is: PyTorch imports its compiler to look at shapes
-            return work(*args, **kwargs)
-        done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
-        return await (done if self.recorder is None else self.recorder.compute(("compute",), done))
+            result = work(*args, **kwargs)
+        else:
+            done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
+            recorder = self.recorder
+            result = await (done if recorder is None else recorder.compute(("compute",), done))
+        if self._guard is not None:
+            self._guard.note_computed(work, args, result)
+        return result
+
+    async def compute_untaped(self, work: Callable[[], float]) -> float:
+        """See `gossamer.runtime.guard.updates.GuardedContext`."""
+        return work() if self._in_thread is None else float(await self._in_thread(work))
 
     def now(self) -> float:
         return asyncio.get_running_loop().time() if self.recorder is None else self.recorder.now()
@@ -531,17 +552,27 @@ class WorkerContext(Outlet, Mail):
 
     async def train(self, num_steps: int, *, in_parts: bool = False) -> TrainReport:
         train = self._parts.train_in_parts if in_parts and self._parts else self._trainer.train
+        if self._guard is not None:
+            await self._guard.before_training(in_parts=in_parts)
         report = await self._training("train", train(num_steps))
         self._count(report)
+        if self._guard is not None and not in_parts:
+            await self._guard.check_parameters()
         return report
 
     async def refresh_parameters(self, slices: Sequence[slice], *, to_write: bool = False) -> None:
         if self._parts is not None:
             await self._parts.refresh(slices, to_write=to_write)
+        if self._guard is not None:
+            await self._guard.check_slices(slices, to_write=to_write)
 
     async def gradient(self) -> Tensor:
+        if self._guard is not None:
+            self._guard.before_gradients()
         gradient, report = await self._training("gradient", self._trainer.gradient())
         self._count(report)
+        if self._guard is not None:
+            return await self._guard.checked_gradient(gradient, self.learning_rate())
         return gradient
 
     def apply_gradient(self, gradient: Tensor) -> None:
@@ -551,9 +582,13 @@ class WorkerContext(Outlet, Mail):
         return self._trainer.learning_rate()
 
     async def gradients(self, points: Sequence[Tensor], num_batches: int = 1) -> list[Tensor]:
+        if self._guard is not None:
+            self._guard.before_gradients()
         work = self._trainer.gradients(points, num_batches)
         gradients, report = await self._training("gradients", work)
         self._count(report)
+        if self._guard is not None:
+            await self._guard.check_gradients(gradients)
         return gradients
 
     async def predict(self, positions_max: int | None = None) -> Tensor:
@@ -577,6 +612,8 @@ class WorkerContext(Outlet, Mail):
             return
         if self._parts is not None:
             await self._parts.refresh(None)
+        if self._guard is not None:
+            await self._guard.end_round()
         progress = self.progress
         self.round_index = state.rounds_completed
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None

@@ -14,6 +14,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
+from gossamer.runtime.guard.updates import needs_copy
 from gossamer.training.batches import cut, moved
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.optimizers import InnerOptimizer
@@ -151,6 +152,8 @@ def plan_memory(
         sure["syncers"] = whole if in_processes else num_syncers * (size + whole)
     vectors = method.temporary_vectors(training.workers) + _codec_vectors(method)
     rough = {"temporaries": round(num_replicas * (vectors - 1) * size)}
+    if method.guards_updates() and _guard_copies(method, layout):
+        rough["the update guard's copy"] = num_workers * size
     if method.encoding(MethodState()).residuals is not None:
         rough["error feedback"] = num_workers * 2 * size  # the residual, and the sum with it
     if is_batched:
@@ -191,6 +194,14 @@ def _state_bytes(init: Callable[[Replica], MethodState], layout: ParameterLayout
     except RuntimeError:
         return 0
     return sum(tensor.nbytes for tensor in state_tensors(check_state(state, blank)).values())
+
+
+def _guard_copies(method: Method, layout: ParameterLayout) -> bool:
+    """Return whether the update guard needs a vector of its own."""
+    try:
+        return needs_copy(method, method.init(_blank(layout)))
+    except RuntimeError:  # the state depends on the parameters' values
+        return True
 
 
 def _blank(layout: ParameterLayout) -> Replica:

@@ -16,7 +16,7 @@ from typing import Any, Literal
 from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
-from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums
+from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, UpdateNorms
 
 
 class Activity:
@@ -119,6 +119,7 @@ class Progress(Activity):
         # By peer and phase: timeouts since its last message of that phase.
         self.in_vain_s: dict[tuple[int, int], float] = {}
         self.blame: Blame | None = None  # in this round
+        self.update_norms: UpdateNorms | None = None
         self._moved = 0
         self._letter_waits = 0
         self.sums = RoundSums(rounds=0)

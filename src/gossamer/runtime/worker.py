@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
-from gossamer.comm.context import Context, MethodState
+from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
 from gossamer.membership.drain import is_drained
@@ -19,6 +20,8 @@ from gossamer.methods.gasloc_first import waits_for_slow_links, with_blocking_li
 from gossamer.migrations.states import split_residual
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
+from gossamer.runtime.guard.judge import Judge, is_guarded
+from gossamer.runtime.guard.peers import NormBoard
 from gossamer.runtime.participant import Participant, Stopped
 from gossamer.runtime.state_transfer import accept
 from gossamer.training.replica import Replica
@@ -40,6 +43,7 @@ class Worker(Participant):
     _moments: Moments  # with which a joiner continues
     _replica: Replica
     _donor: Donor
+    _judge: Judge  # of the method's present run
     _ctx: WorkerContext | None = None
     _running: asyncio.Task[None] | None = None  # the method
     _took_donation = False
@@ -49,6 +53,10 @@ class Worker(Participant):
     @abstractmethod
     def _new_context(self) -> WorkerContext:
         """Return a context for the method's next run."""
+
+    @abstractmethod
+    def _norm_board(self) -> NormBoard:
+        """Return the exchange of update norms with the other workers."""
 
     @abstractmethod
     async def _begin(self) -> MethodState:
@@ -100,6 +108,7 @@ class Worker(Participant):
             entry = await self._entry()
             if entry.start == "over":
                 return None
+            self._replica.update_history = {}  # unless a checkpoint has one
             if entry.start == "seed":
                 return await self._begin()
             if entry.start == "checkpoint":
@@ -117,7 +126,8 @@ class Worker(Participant):
         method = self._method
         if waits_for_slow_links(method):
             method = with_blocking_links(method)
-        await self._run_as_member(method.run(self._ctx, state))
+        with self._guarding(self._ctx, state):
+            await self._run_as_member(method.run(self._ctx, state))
         if state.rounds_completed < self._ctx.num_rounds:
             raise RunFailed(
                 f"{type(self._method).__name__}.run returned after {state.rounds_completed} of "
@@ -126,9 +136,28 @@ class Worker(Participant):
             )
         exchanges, takes_part = self._ctx.exchanges, self._log.takes_part
         unmixed = exchanges.failure(self.peer_id, self._ctx.num_rounds, takes_part)
-        self.drift = self._ctx.failure or unmixed
+        self.drift = self._ctx.failure or unmixed or self._judge.failure
         self.mixing = exchanges.mixing(takes_part)
         await self._settle()
+
+    @contextmanager
+    def _guarding(self, ctx: WorkerContext, state: MethodState) -> Iterator[None]:
+        """Watch the method's losses, and check its updates unless that is switched off."""
+        self._judge = Judge(
+            self._method,
+            ctx.spec,
+            self._replica,
+            state.rounds_completed,
+            progress=self.progress,
+            board=self._norm_board(),
+            emit=self._emit,
+        )
+        if is_guarded(self._method, self._replica):
+            ctx.guard_updates(state, self._judge)
+        try:
+            yield
+        finally:
+            ctx.end_guard()
 
     async def _run_as_member(self, work: Coroutine[Any, Any, None]) -> None:
         """Run work that involves the other workers. Raises `OutOfSync` on an eviction."""
@@ -169,7 +198,7 @@ class Worker(Participant):
         await self._settle()
         return Interrupted(f"shut down gracefully after {state.rounds_completed} rounds")
 
-    async def _at_boundary(self, ctx: Context, state: MethodState) -> None:
+    async def _at_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Send the state between two rounds to joiners.
 
         Raises `OutOfSync` if this worker was evicted.
@@ -178,6 +207,7 @@ class Worker(Participant):
             raise self._out_of_sync
         if self._log.is_gone(self.peer_id):
             raise OutOfSync(f"worker {self.peer_id} was evicted by the others")
+        await self._judge.end_round(state.rounds_completed, ctx.round_loss)
         await self._donor.at_boundary(ctx, state, self._newest_view)
 
     # -------------------------------------------------------------------------------------- joining

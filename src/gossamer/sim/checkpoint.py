@@ -73,8 +73,8 @@ from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.run_files import round_name
 from gossamer.utils.stored_tensors import StoredTensors
 
-SCHEMA_VERSION = 4
-VERSIONS = (1, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
+SCHEMA_VERSION = 5  # 4 has no update histories; see `migrations.defaults`
+VERSIONS = (1, 4, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
@@ -404,5 +404,5 @@ def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> Saved
         disk=saved["disk"],
         stats=Lifetime(**{"has_goodput": False, **saved["stats"]}),
         chain=saved["chain"],
-        progress={name: saved[name] for name in PROGRESS},
+        progress={name: saved[name] for name in PROGRESS if name in saved},
     )

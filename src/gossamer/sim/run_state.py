@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
+from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
@@ -60,6 +62,7 @@ class Lifetime(Progress):
     first_ns: int | None = None  # when it first took part
     drained_ns: int | None = None
     has_goodput: bool = True  # False: it began with a release that did not measure that
+    wild_updates: list[int] = field(default_factory=list)  # indices of those that have happened
 
     def go_back(self, round_index: int) -> None:
         """Count the rounds after `round_index` as lost, as the run begins again from there."""
@@ -186,6 +189,7 @@ class RunState:
         self.syncer_states: dict[int, MethodState] = {}  # as at the last checkpoint of each
         self.syncer_absences: dict[int, Absence] = {}
         self.num_joins = 0
+        self.new_norms = asyncio.Event()  # a worker has published the norms of its updates
         dtype = settings.timing.payload_dtype
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
         self._scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
@@ -321,7 +325,7 @@ class RunState:
         """Report an event; measurements and rounds are the run's history."""
         if kind == "warning":
             fields = {**fields, "time_s": self.loop.time()}
-        if kind in ("round", "measure", "joined", "resumed", "lost"):
+        if kind in ("round", "measure", "joined", "resumed", "lost", *GUARD_EVENTS):
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
 

@@ -13,6 +13,7 @@ from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.run_state import RunState
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.utils.seeding import torch_stream
 
 FORWARD_SHARE = 1 / 3  # of an inner step: a backward pass costs about two forward ones
 
@@ -83,6 +84,7 @@ class SimTrainer:
         for self._replica.slices, count in sizes:
             reports.append(self._run.engine.train(self._replica, count))
         report = reports[0] if len(reports) == 1 else _joined(reports)
+        self._add_wild_noise(self._replica.parameters)
         self._note(report)
         self._boundaries.after_train(self._replica)
         return report
@@ -94,6 +96,7 @@ class SimTrainer:
         await self._spend(1)
         self._boundaries.before_write(self._replica.worker)  # a forward pass may write to buffers
         gradient, report = self._run.engine.gradient(self._replica)
+        self._add_wild_noise(gradient)
         return gradient, self._note(report)
 
     def apply_gradient(self, gradient: Tensor) -> None:
@@ -125,7 +128,20 @@ class SimTrainer:
             await self._spend(num_batches, len(points), first)
         if failure is not None:
             raise failure
+        self._add_wild_noise(gradients[0])
         return gradients, self._note(report)
+
+    def _add_wild_noise(self, values: Tensor) -> None:
+        """Apply this worker's `faults.wild_updates` that have become due."""
+        run, worker = self._run, self._replica.worker
+        done = run.stats[worker].wild_updates
+        for index, fault in enumerate(run.settings.faults.wild_updates):
+            if fault.worker == worker and fault.start <= run.loop.time() and index not in done:
+                done.append(index)
+                if not values.is_meta:
+                    generator = torch_stream(run.seed, "wild update", index)
+                    noise = torch.randn(values.shape, generator=generator, device="cpu")
+                    values.add_(noise.to(values), alpha=fault.scale)
 
     def _note(self, report: TrainReport) -> TrainReport:
         replica = self._replica

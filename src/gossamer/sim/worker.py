@@ -22,6 +22,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.views import view_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor
+from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.state_transfer import Donation, pack
 from gossamer.runtime.worker import Worker
@@ -30,6 +31,7 @@ from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.context import new_context, patience_of
 from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.network.transport import SimEndpoint
+from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.utils.seeding import derive_seed
 
@@ -208,6 +210,16 @@ class SimWorker(Worker):
         ctx.patience = patience_of(self._run, self.peer_id, self._is_working, ctx.warn_once)
         ctx.advice = self._run.advice
         return ctx
+
+    def _norm_board(self) -> SimNormBoard:
+        return SimNormBoard(self._run, self.peer_id)
+
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind in GUARD_EVENTS:  # the coordinator reports the others
+            about = {"worker": self.peer_id, "time_s": self._run.loop.time()}
+            self._run.emit(kind, {**about, **fields})
+            line = alarm_line(kind, fields, f"worker {self.peer_id}")
+            self._run.emit("warning", {"message": line})
 
     def _is_working(self) -> bool:
         """Return whether it trains, and count its bytes: neither is counted as time passes."""

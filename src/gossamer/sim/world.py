@@ -10,7 +10,14 @@ import asyncio
 from typing import Any
 
 from gossamer.comm.state import below, put_back
-from gossamer.errors import Deadlock, Interrupted, NonFiniteError, RunFailed, WorkerFaulty
+from gossamer.errors import (
+    Deadlock,
+    Interrupted,
+    NonFiniteError,
+    RunFailed,
+    UpdatesRejected,
+    WorkerFaulty,
+)
 from gossamer.membership.views import note_of
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import Saved
@@ -197,7 +204,7 @@ class Simulation:
         run.processes.add(worker)
         try:
             state = await until_crash(run, worker, f"process-{worker}", process.run())
-        except (Interrupted, NonFiniteError, WorkerFaulty) as error:
+        except (Interrupted, NonFiniteError, UpdatesRejected, WorkerFaulty) as error:
             self._coordinator.send_event(
                 process, process.leaves(process.cause_of(error), str(error))
             )

@@ -54,6 +54,8 @@ class Replica:
             they are saved and given to joiners, and not averaged.
         kept_numel_max: values of the largest tensor that may come to be in `kept`.
         skipped_steps: a task's batches that rollbacks have left out.
+        first_loss: of the run's first step, if a user's loop has done it here; else 0.
+        update_history: of the update guard, as JSON; saved, and not given to joiners.
     """
 
     worker: int
@@ -74,6 +76,8 @@ class Replica:
     kept: dict[str, Tensor] = field(default_factory=dict)
     kept_numel_max: int = 0
     skipped_steps: int = 0
+    first_loss: float = 0.0
+    update_history: dict[str, Any] = field(default_factory=dict)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name == "parameters" and vars(self).get(name, value) is not value:

@@ -422,6 +422,8 @@ class UserEngine:
         if isinstance(loss, Tensor):
             # Losses on a device are added there: reading one would wait for all of its work.
             loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
+        if replica.steps_completed == 1:
+            replica.first_loss = float(loss)
         self._loss_sum = self._loss_sum + loss
         self._num_samples += num_samples
         if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):

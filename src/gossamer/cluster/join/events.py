@@ -9,6 +9,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
+from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
+
 _log = logging.getLogger(__name__)
 
 
@@ -29,6 +31,8 @@ class ListenerThread:
         """Queue an event for the listener. Raises `RuntimeError` after `close`."""
         if fields.get("is_bottleneck"):  # no fault of the program, so `-W error` must not end it
             _log.warning("%s", fields["message"])
+        elif kind in GUARD_EVENTS:
+            _log.warning("%s", alarm_line(kind, fields))
         elif kind == "warning":
             self.warnings.append(fields["message"])
         self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)

@@ -24,6 +24,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.evaluation import Evaluator
+from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -50,6 +51,7 @@ from gossamer.membership.records import Offer
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor
+from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
@@ -293,6 +295,7 @@ class WorkerProcess(Process, Worker):
                 sent_to=progress.last_sent_to[:PEERS_SHOWN],
                 effort=progress.effort(),
                 sums=progress.sums,
+                update_norms=progress.update_norms,
                 size=size,
                 step_offset=self._step_offset,
                 **self._rates.for_report(),
@@ -335,6 +338,7 @@ class WorkerProcess(Process, Worker):
             moments_of=self._moments_of,
             skipped_steps=self._replica.skipped_steps,
             step_offset=self._step_offset,
+            guards_updates=is_guarded(self._method, self._replica),
         ):
             try:
                 await super()._run_method(state)
@@ -369,6 +373,9 @@ class WorkerProcess(Process, Worker):
         )
         ctx.advice = MethodAdvice(self._method, self._warn, self._seems_sound, knows_faults=False)
         return ctx
+
+    def _norm_board(self) -> StatusNormBoard:
+        return StatusNormBoard(self._client, self.peer_id, self.progress, 3 * self._report_every_s)
 
     def _seems_sound(self, peer: int) -> bool:
         """Return whether a peer is still a member, and nothing has failed to reach it."""
@@ -509,6 +516,7 @@ class WorkerProcess(Process, Worker):
             "digest": await self._event_digest(state),
             "learning_rate": float(self._replica.learning_rate),
             "activity": ctx.round_activity,
+            "update_norm": self._judge.round_norm,
             **progress.totals(),
         }
         self._report_boundary(fields)

@@ -21,6 +21,7 @@ from gossamer.sim.faults.settings import (
     Partition,
     SlowPhase,
     StuckTraining,
+    WildUpdate,
 )
 
 __all__ = [
@@ -38,4 +39,5 @@ __all__ = [
     "Partition",
     "SlowPhase",
     "StuckTraining",
+    "WildUpdate",
 ]

@@ -207,6 +207,24 @@ class LeaveAt(Fault):
         return (f"worker {self.worker}: leaves gracefully",)
 
 
+class WildUpdate(Fault):
+    """A worker's training gives finite but wild values once."""
+
+    _PEER_FIELDS: ClassVar[tuple[str, ...]] = ("worker",)
+    worker: int = _WORKER
+    start: Duration = Field(ge=0, description="simulated time; the next training to end is hit")
+    scale: float = Field(
+        default=1000.0,
+        gt=0,
+        description="standard deviation of the noise that is added to its parameters, or to its "
+        "gradient if the method takes gradients",
+    )
+
+    def told(self) -> Iterable[str]:
+        """Return the worker, and the size of the noise."""
+        return (f"worker {self.worker}: a wild update, with noise of {self.scale:g}",)
+
+
 class Faults(Settings):
     """Failures in a simulated run: scheduled ones, and the rates of random ones."""
 
@@ -244,6 +262,9 @@ class Faults(Settings):
     leaves: tuple[LeaveAt, ...] = Field(
         default=(),
         description="workers that are told to leave; each leaves after its current round",
+    )
+    wild_updates: tuple[WildUpdate, ...] = Field(
+        default=(), description="times when the training of a worker gives huge but finite values"
     )
     chaos: Chaos | None = Field(
         default=None,

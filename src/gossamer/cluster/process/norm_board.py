@@ -1,0 +1,51 @@
+"""The update norms of a cluster's workers: they go with the reports, and come with the status."""
+
+from __future__ import annotations
+
+import asyncio
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.membership.protocol import UpdateNorms
+from gossamer.runtime.guard.peers import PeerNorms
+
+_PAUSE_S = 0.1  # between two requests
+
+
+class StatusNormBoard:
+    """Implements `gossamer.runtime.guard.peers.NormBoard` for one worker.
+
+    Args:
+        timeout_s: of a request to the coordinator.
+    """
+
+    is_timed = False
+
+    def __init__(
+        self, client: Client, worker: int, progress: ProcessProgress, timeout_s: float
+    ) -> None:
+        self._client = client
+        self._worker = worker
+        self._progress = progress
+        self._timeout_s = timeout_s
+
+    def publish(self, norms: UpdateNorms, *, is_urgent: bool) -> None:
+        self._progress.update_norms = norms
+        if is_urgent:
+            self._progress.report_now.set()
+
+    async def read(self) -> list[PeerNorms] | None:
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                status = await self._client.status()
+        except TimeoutError:
+            return None
+        return [
+            PeerNorms(peer.update_norms or UpdateNorms(), peer.phase == "running", peer.trains)
+            for peer in status.workers
+            if peer.role == "worker" and peer.worker != self._worker
+            if peer.phase in ("running", "finished")
+        ]
+
+    async def changed(self) -> None:
+        await asyncio.sleep(_PAUSE_S)

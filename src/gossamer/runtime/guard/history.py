@@ -1,0 +1,53 @@
+"""A worker's history of update norms and losses, which its checkpoints keep."""
+
+from __future__ import annotations
+
+from statistics import median_high
+
+from pydantic import BaseModel
+
+RECENT_ROUNDS = 8
+
+
+class UpdateHistory(BaseModel):
+    """The update guard's state at a boundary; `Replica.update_history` has it as JSON.
+
+    Args:
+        recent: the largest accepted norm of each of the last rounds.
+        peak: the largest of the first round and of those before `recent`.
+        learning_rate: at the end of the last round.
+        is_fresh: the inner optimizer may have been reset since the last accepted round.
+        rejected: the last rounds in which an update was dropped.
+        is_off: an earlier release has begun the run, without a guard.
+        first_loss: the training loss at the run's start; None: not known yet.
+        loss_sum, loss_rounds: of the rounds whose loss has not been compared yet.
+        divergence: how the worker's training has diverged; None if it has not, or has recovered.
+    """
+
+    recent: list[float] = []
+    peak: float = 0.0
+    learning_rate: float = 0.0
+    is_fresh: bool = False
+    rejected: list[int] = []
+    is_off: bool = False
+    first_loss: float | None = None
+    loss_sum: float = 0.0
+    loss_rounds: int = 0
+    divergence: str | None = None
+
+    @property
+    def usual(self) -> float:
+        """Return the median of the recent norms, which growing ones leave behind; 0: unknown."""
+        return median_high(self.recent or [0.0])
+
+    @property
+    def largest(self) -> float:
+        """Return the largest norm that was ever accepted."""
+        return max([self.peak, *self.recent])
+
+    def add(self, norm: float, *, is_new_level: bool) -> None:
+        """Add a round's norm; after a jump that `is_new_level` the earlier ones are forgotten."""
+        norms = [*self.recent, norm]
+        kept = 1 if is_new_level else RECENT_ROUNDS
+        self.peak = max([self.peak or norm, *norms[:-kept]])
+        self.recent = norms[-kept:]

@@ -1,0 +1,290 @@
+"""The rule by which a worker's update is an outlier.
+
+An update is *suspect* if its norm is `RATIO` times the worker's usual one, and is not small beside
+the largest of the run so far: near a minimum norms vary widely, and harmlessly. Only then does the
+worker wait for its peers to get as far. It drops the update if that is also `RATIO` times the
+median of theirs. If theirs have grown too, the jump is reported and accepted.
+
+A joiner begins with its peers' history. In the first round nobody has one, and an update is suspect
+if it is longer than the weights.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Any
+
+from gossamer.errors import UpdatesRejected
+from gossamer.membership.protocol import UpdateNorms
+from gossamer.membership.spec import RunSpec
+from gossamer.methods.base import Method
+from gossamer.runtime.guard.divergence import STEADY_STEPS, LossWatch
+from gossamer.runtime.guard.history import UpdateHistory
+from gossamer.runtime.guard.peers import NormBoard, PeerNorms
+from gossamer.runtime.progress import Progress
+from gossamer.training.replica import Replica
+
+RATIO = 10.0
+REJECTIONS_MAX, WITHIN_ROUNDS = 3, 5  # with which a worker leaves
+_GROWN = 3.0  # a factor between norms that is more than noise
+_PATIENCE_MAX_S = 10.0
+
+
+def is_guarded(method: Method, replica: Replica) -> bool:
+    """Return whether a worker that begins with this replica checks its updates."""
+    is_on = method.guards_updates(by_default=not replica.update_history.get("is_off"))
+    return is_on and not replica.parameters.is_meta
+
+
+@dataclass
+class _Round:
+    """The checks of the round under way."""
+
+    index: int
+    first_step: int
+    checks: int = 0
+    largest: float = 0.0  # of the accepted norms
+    level: float = 0.0  # the largest suspect norm that was accepted
+    dropped: float = 0.0  # the smallest rejected norm
+    has_jumped: bool = False  # at the other workers too
+    ruin: str | None = None  # how an accepted jump has ruined the weights
+
+
+class Judge:
+    """Decides about one worker's updates, during one run of its method.
+
+    Args:
+        round_index: of its first round.
+        emit: reports an event.
+
+    Attributes:
+        round_norm: the largest norm of the last round, dropped or not; None if none was measured.
+        pending_rate: the learning rate of the next step, if the method takes its gradient first.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        spec: RunSpec,
+        replica: Replica,
+        round_index: int,
+        *,
+        progress: Progress,
+        board: NormBoard,
+        emit: Callable[[str, dict[str, Any]], None],
+    ) -> None:
+        self._method = method
+        self._spec = spec
+        self._replica = replica
+        self._progress = progress
+        self._board = board
+        self._emit = emit
+        self.history = UpdateHistory(**replica.update_history)
+        self._borrows = round_index > 0 and not self.history.recent
+        self._round = _Round(round_index, replica.steps_completed)
+        self._losses = LossWatch(self.history, board, method.inner_steps, spec.num_rounds)
+        self._weights_norm: float | None = None  # before the first update
+        self.round_norm: float | None = None
+        self.pending_rate: float | None = None
+        self._publish()
+
+    # -------------------------------------------------------------------------------------- updates
+
+    async def rejects(self, norm: float, weights_norm: Callable[[], Awaitable[float]]) -> bool:
+        """Return whether an update is to be dropped. Raises `UpdatesRejected` after too many.
+
+        Args:
+            weights_norm: returns the norm of the weights without the update.
+        """
+        if not await self.suspects(norm, weights_norm):
+            self.accept(norm)
+            return False
+        round_ = self._round
+        if 0 < round_.dropped <= _GROWN * norm:  # its peers have been asked about such a one
+            self._publish()
+            return True
+        self._publish(norm)
+        peers = await self._ask_peers(norm)
+        known = [peer.norms for peer in peers or () if peer.norms.newest > 0]
+        expected = median_low([self._comparable(n) for n in known] or [self.history.usual])
+        is_alone = self._spec.num_workers == 1 and not known
+        if norm > RATIO * expected > 0 and not is_alone:
+            self._reject(norm, self.history.usual or expected, is_confirmed=peers is not None)
+            return True
+        usual = self.history.usual
+        growth = median_low([n.newest / (n.usual or n.newest) for n in known] or [RATIO])
+        if usual and growth > _GROWN and not round_.has_jumped:
+            round_.has_jumped = True
+            self._emit("updates_jumped", {"round": round_.index + 1, "factor": norm / usual})
+        if usual and norm > RATIO * await weights_norm() > 0:
+            round_.ruin = f"its last update was more than {RATIO:g} times as long as the weights"
+        round_.level = norm
+        self.accept(norm)
+        return False
+
+    async def suspects(self, norm: float, weights_norm: Callable[[], Awaitable[float]]) -> bool:
+        """Return whether a norm is an outlier among this worker's own; see `rejects`."""
+        if self._borrows:
+            await self._borrow_history()
+        history, round_ = self.history, self._round
+        if (
+            not self._method.guards_updates(by_default=not history.is_off)
+            or norm <= 2 * round_.level
+        ):
+            return False
+        warms_up = round_.index == 1 and self._replica.learning_rate > 5 * history.learning_rate
+        if history.usual and not warms_up:
+            return norm > max(RATIO * history.usual, self._harmless())
+        if self._weights_norm is None:
+            self._weights_norm = await weights_norm()
+        return norm > (self._weights_norm or self._beyond_steps())
+
+    def accept(self, norm: float) -> None:
+        """Add the norm of an update, or of a part of one, that is no outlier."""
+        self._round.checks += 1
+        self._round.largest = max(self._round.largest, norm)
+        self._publish()
+
+    @property
+    def _steps(self) -> int:
+        """Return the inner steps of this round so far, with one whose gradient is being checked."""
+        done = max(0, self._replica.steps_completed - self._round.first_step)
+        return done + (self.pending_rate is not None)
+
+    @property
+    def _may_grow(self) -> bool:
+        """Return whether a new optimizer or a schedule's restart explains larger updates."""
+        history = self.history
+        return history.is_fresh or self._replica.learning_rate > 2 * history.learning_rate
+
+    def _harmless(self) -> float:
+        """Return a norm up to which updates are accepted, however small the recent ones are."""
+        if self._may_grow:
+            return 2 * self.history.largest
+        method = self._method
+        is_noisy = method.makes_own_steps or self.pending_rate is not None  # single batches count
+        return self.history.peak * (2 if is_noisy or method.inner_steps < STEADY_STEPS else 0.5)
+
+    def _beyond_steps(self) -> float:
+        """Return `RATIO` times the most that Adam could have moved the weights in this round."""
+        replica = self._replica
+        rate = self.pending_rate or replica.learning_rate
+        return RATIO * rate * max(1, self._steps) * math.sqrt(replica.layout.numel)
+
+    def _reject(self, norm: float, expected: float, *, is_confirmed: bool) -> None:
+        history, round_, worker = self.history, self._round, self._replica.worker
+        is_first = not round_.dropped
+        round_.dropped = norm
+        history.is_fresh = True
+        self._publish()  # the norm must not excuse another worker's
+        if not is_first:
+            return
+        number = round_.index + 1
+        self._emit("update_rejected", {"round": number, "norm": norm, "expected": expected})
+        if is_confirmed:  # else all workers might leave, after a change at all of them
+            history.rejected = [
+                r for r in (*history.rejected, number) if r > number - WITHIN_ROUNDS
+            ]
+        if len(history.rejected) >= REJECTIONS_MAX:
+            raise UpdatesRejected(
+                f"worker {worker} leaves the run, as its updates were dropped in rounds "
+                f"{', '.join(map(str, history.rejected))}: the last had the norm {norm:.3g}, where "
+                f"{expected:.3g} is usual. Check its data, learning rate and hardware; if such "
+                f"updates are intended, set the method's update_guard to false"
+            )
+
+    # ---------------------------------------------------------------------------------------- peers
+
+    def _publish(self, suspect: float = 0.0) -> None:
+        history, round_ = self.history, self._round
+        norms = UpdateNorms(
+            round=round_.index,
+            step=self._steps if suspect or round_.checks or round_.dropped else 0,
+            newest=max(suspect, round_.largest, *history.recent[-1:]),
+            usual=history.usual,
+            largest=history.largest,
+            first_loss=history.first_loss,
+            is_off=history.is_off,
+        )
+        self._board.publish(norms, is_urgent=suspect > 0 or round_.checks == 1)
+
+    def _comparable(self, peer: UpdateNorms) -> float:
+        """Return a peer's norm; in its first round, as if it had done as many steps."""
+        if peer.usual:
+            return max(peer.newest, peer.usual)
+        steps = self._method.inner_steps if self.history.usual else self._steps
+        return peer.newest * max(1.0, steps / max(1, peer.step))
+
+    async def _borrow_history(self) -> None:
+        self._borrows = False
+        history = self.history
+        known = [peer.norms for peer in await self._board.read() or ()]
+        history.is_off = any(norms.is_off for norms in known)
+        if usual := max((norms.usual for norms in known), default=0.0):
+            history.recent = [usual]
+            history.peak = max(norms.largest for norms in known)
+            history.learning_rate = self._replica.learning_rate
+            history.is_fresh = True
+
+    async def _ask_peers(self, norm: float) -> list[PeerNorms] | None:
+        """Return the peers' norms once they have trained as far; None without a coordinator.
+
+        Peers are waited for while they train, and else for a part of the deadline. Learners, whose
+        rounds may be far apart, get only that part.
+        """
+        loop = asyncio.get_running_loop()
+        patience_s = min(self._spec.deadline_s / 4, _PATIENCE_MAX_S)
+        until_s = loop.time() + patience_s
+        own = self._round.index, self._steps
+        is_doubtful = not self.history.usual and norm <= self._beyond_steps()
+        while (peers := await self._board.read()) is not None:
+            behind = [p for p in peers if p.is_running and (p.norms.round, p.norms.step) < own]
+            if not self._spec.num_syncers and any(peer.trains for peer in behind):
+                until_s = loop.time() + patience_s
+            agrees = norm <= RATIO * median_low([peer.norms.newest for peer in peers] or [0.0])
+            if not behind or agrees or loop.time() >= until_s:
+                break
+            if is_doubtful and (self._board.is_timed or self._spec.num_syncers):
+                return [peer for peer in peers if peer not in behind]
+            self._progress.count()
+            with self._progress.during("waits"):
+                await self._board.changed()
+        return peers
+
+    # ----------------------------------------------------------------------------------- boundaries
+
+    async def end_round(self, rounds_completed: int, loss: float | None) -> None:
+        """Add a round to the history, before the replica is saved."""
+        history, round_ = self.history, self._round
+        if rounds_completed == round_.index:  # the method begins here
+            return
+        self.round_norm = max(round_.largest, round_.dropped) or None
+        if round_.largest and not round_.dropped:
+            has_grown = self._may_grow and round_.largest > _GROWN * history.usual
+            history.add(round_.largest, is_new_level=has_grown or round_.has_jumped)
+            history.is_fresh = False
+        history.learning_rate = float(self._replica.learning_rate)
+        before = history.divergence
+        if loss is not None and not round_.dropped:
+            await self._losses.add(rounds_completed, loss, self._replica.first_loss)
+        if rounds_completed == self._spec.num_rounds:  # no loss shows what the last update did
+            history.divergence = history.divergence or round_.ruin
+        if history.divergence and not before:
+            self._emit("diverged", {"round": rounds_completed, "reason": history.divergence})
+        self._round = _Round(rounds_completed, self._replica.steps_completed)
+        self._replica.update_history = history.model_dump()
+        self._publish()
+
+    @property
+    def failure(self) -> str | None:
+        """Return how this worker's training has diverged, and what helps; None if it has not."""
+        if self.history.divergence is None:
+            return None
+        return (
+            f"worker {self._replica.worker} has diverged: {self.history.divergence}; continue from "
+            f"an earlier checkpoint, or start again, with a smaller learning rate"
+        )

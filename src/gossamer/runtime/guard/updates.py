@@ -1,0 +1,232 @@
+"""Measures what training has done to a replica, and undoes an outlier before the method sees it.
+
+Parameters are compared with a *base*, to which they return if the update is dropped. The base is a
+vector that the method keeps anyway, if there is one:
+
+- the anchor of a method that exchanges fragments, which holds what it has last received;
+- a tensor of its state that `equals_parameters`, or the copy that it has just made with `copy_of`;
+- else a copy of the guard's own.
+
+The inner optimizer is reset, as a copy of its moments would take twice the model's memory. A
+dropped gradient becomes zero. Only verdicts are on the tape, so a replay measures nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from gossamer.comm.context import Context, MethodState
+from gossamer.comm.syncers.learner import LearnerState
+from gossamer.methods.base import Method
+from gossamer.methods.gasloc import GASLoC
+from gossamer.methods.streaming_diloco import StreamingDiLoCoState
+from gossamer.runtime.guard.judge import Judge
+from gossamer.runtime.interfaces import PartsTrainer, Recorder
+from gossamer.runtime.progress import Progress
+from gossamer.training.layout import blocks_of, copy_of
+from gossamer.utils.tensors import as_one_call, is_finite
+
+BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
+_OVERFLOW = 1e19  # the norm whose square fp32 can just hold
+
+_Anchored = LearnerState | StreamingDiLoCoState
+
+
+class GuardedContext(Context, Protocol):
+    """The context as the guard needs it; see `gossamer.runtime.context.WorkerContext`."""
+
+    recorder: Recorder | None
+    progress: Progress
+
+    async def compute_untaped(self, work: Callable[[], float]) -> float:
+        """Return the result of arithmetic that a replay does not repeat."""
+
+
+def needs_copy(method: Method, state: MethodState) -> bool:
+    """Return whether a method trains, and is not known to keep a base; for memory estimates."""
+    has_base = state.equals_parameters or isinstance(state, _Anchored) or isinstance(method, GASLoC)
+    takes_gradients = method.makes_own_steps or method.applies_gradients
+    return not (has_base or takes_gradients or method.moments_are_shared)
+
+
+class UpdateGuard:
+    """One worker's guard, during one run of its method.
+
+    Args:
+        judge: None in a replay, whose tape has the verdicts.
+    """
+
+    def __init__(
+        self,
+        ctx: GuardedContext,
+        parts: PartsTrainer | None,
+        state: MethodState,
+        judge: Judge | None,
+    ) -> None:
+        self._ctx = ctx
+        self._replica = ctx.replica
+        self._parts = parts
+        self._state = state
+        self._judge = judge
+        self._has_anchor = isinstance(state, _Anchored)
+        self._base: Tensor | None = None  # while there is training that was not checked
+        self._methods_copy: weakref.ref[Tensor] | None = None
+        self._own_copy: Tensor | None = None
+        self._buffers: Tensor | None = None  # at the round's start
+        self._trainings = 0  # in this round
+        self._is_in_parts = False  # the newest training
+
+    def note_computed(self, work: object, args: Sequence[object], result: Any) -> None:
+        """Note the method's newest arithmetic, which may be a copy of the parameters."""
+        is_copy = work is copy_of and args[0] is self._replica.parameters
+        self._methods_copy = weakref.ref(result) if is_copy else None
+
+    def before_gradients(self) -> None:
+        """Keep the buffers, which a forward pass may change."""
+        if not self._trainings and 0 < self._replica.buffers.numel() <= BUFFERS_MAX:
+            self._buffers = self._replica.buffers.clone()
+        self._trainings += 1
+
+    async def before_training(self, *, in_parts: bool) -> None:
+        """Choose the base of the steps that follow."""
+        self.before_gradients()
+        self._is_in_parts = in_parts
+        if self._base is None:
+            self._base = self._methods_base()
+        if self._base is None:
+            parameters = self._replica.parameters
+            if self._own_copy is None:
+                self._own_copy = torch.empty_like(parameters)
+            self._base = await self._ctx.compute(self._own_copy.copy_, parameters)
+
+    def _methods_base(self) -> Tensor | None:
+        state, copy = self._state, self._methods_copy
+        self._methods_copy = None
+        if isinstance(state, _Anchored):
+            return state.anchor
+        if state.equals_parameters and self._trainings == 1:
+            start: Tensor = getattr(state, state.equals_parameters[0])
+            return start
+        return None if copy is None else copy()
+
+    async def check_parameters(self) -> None:
+        """Undo the training since the last check, if it is an outlier."""
+        base, self._base = self._base, None
+        if base is None:
+            return
+        parameters = self._replica.parameters
+        if not await self._verdict(self._rejects(partial(distance, parameters, base), base)):
+            return
+        if self._parts is not None:
+            await self._parts.refresh([slice(0, parameters.numel())], to_write=True)
+        await self._ctx.compute(self._restore, base)
+        if self._trainings == 1:
+            self._ctx.progress.lose_round()
+
+    async def check_slices(self, slices: Sequence[slice], *, to_write: bool) -> None:
+        """Check the slices that a method reads after training in parts; if suspect, all."""
+        base = self._base
+        if base is None or not self._is_in_parts:
+            return
+        if to_write and self._has_anchor:  # these methods send nothing of what they overwrite
+            return
+        if await self._verdict(self._suspects(slices, base)):
+            if self._parts is not None:
+                await self._parts.refresh(None)
+            await self.check_parameters()
+            self._base = base  # the next steps may be in parts too
+
+    async def checked_gradient(self, gradient: Tensor, learning_rate: float) -> Tensor:
+        """Return the gradient for the inner optimizer's next step; zero if it is an outlier."""
+
+        async def rejects() -> int:
+            nonlocal gradient
+            assert self._judge is not None
+            self._judge.pending_rate = learning_rate
+            norm = learning_rate * await self._norm_of(gradient)
+            weights_norm = partial(self._norm_of, self._replica.parameters)
+            if await self._judge.suspects(norm, weights_norm):
+                gradient = gradient.clone()  # simulated peers use its memory during the wait
+            return int(await self._judge.rejects(norm, weights_norm))
+
+        if await self._verdict(rejects()):
+            await self._ctx.compute(gradient.zero_)
+            self._restore_buffers()
+        return gradient
+
+    async def check_gradients(self, gradients: Sequence[Tensor]) -> None:
+        """Set gradients to zero, if a step along one of them would be an outlier."""
+
+        def norm() -> float:
+            return self._replica.learning_rate * max(map(distance, gradients))
+
+        if await self._verdict(self._rejects(norm, self._replica.parameters)):
+            for gradient in gradients:
+                await self._ctx.compute(gradient.zero_)
+            self._restore_buffers()
+
+    async def end_round(self) -> None:
+        """Check what was trained in parts, before it is saved or given to a joiner."""
+        await self.check_parameters()
+        self._trainings = 0
+
+    async def _verdict(self, work: Awaitable[int]) -> int:
+        recorder = self._ctx.recorder
+        return await (work if recorder is None else recorder.record_wait(("guard",), work))
+
+    async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
+        assert self._judge is not None
+        norm = await self._ctx.compute_untaped(measure)
+        if math.isnan(norm):  # the method's own check ends the worker
+            return 0
+        return int(await self._judge.rejects(norm, partial(self._norm_of, weights)))
+
+    async def _suspects(self, slices: Sequence[slice], base: Tensor) -> int:
+        assert self._judge is not None
+        parameters = self._replica.parameters
+        norm = await self._ctx.compute_untaped(
+            lambda: math.hypot(*(distance(parameters[part], base[part]) for part in slices))
+        )
+        numel = sum(len(range(base.numel())[part]) for part in slices)
+        if math.isnan(norm) or not numel:
+            return 0
+        if_all_alike = norm * math.sqrt(base.numel() / numel)
+        if await self._judge.suspects(if_all_alike, partial(self._norm_of, base)):
+            return 1
+        self._judge.accept(norm)
+        return 0
+
+    async def _norm_of(self, vector: Tensor) -> float:
+        return await self._ctx.compute_untaped(partial(distance, vector))
+
+    def _restore(self, base: Tensor) -> None:
+        replica = self._replica
+        replica.parameters.copy_(base)
+        self._restore_buffers()
+        if replica.optimizer is not None:
+            replica.optimizer.load_state_tensors({})
+
+    def _restore_buffers(self) -> None:
+        if self._buffers is not None:
+            self._replica.buffers.copy_(self._buffers)
+
+
+@as_one_call
+def distance(vector: Tensor, base: Tensor | None = None) -> float:
+    """Return the Euclidean distance from `base` or 0, in one pass; NaN unless all is finite."""
+    if base is None:
+        blocks = (block for (block,) in blocks_of(vector))
+    else:
+        blocks = (block - start for block, start in blocks_of(vector, base))
+    squares = [torch.dot(block, block) for block in blocks]
+    total = float(squares[0] if len(squares) == 1 else torch.stack(squares).sum())
+    if math.isfinite(total):
+        return math.sqrt(total)
+    return _OVERFLOW if is_finite(vector) else math.nan

@@ -1,0 +1,98 @@
+"""The update guard around users' loops, whose peers' norms come from a real coordinator."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import gossamer as gm
+from gossamer.errors import RunFailed
+from gossamer.methods import METHODS, Method
+from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+
+H, ROUNDS = 10, 8
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+
+def train(
+    folder: Path,
+    method: Method,
+    *,
+    bad_step: int | None = None,
+    rate: Callable[[int], float] = lambda step: 0.02,
+    dtype: torch.dtype = torch.float32,
+) -> tuple[list[tuple[str, int]], float]:
+    """Return the alarms of two loops, and the largest value in their models and optimizers."""
+    alarms: list[tuple[str, int]] = []
+    in_step = threading.Barrier(2, timeout=PATIENCE_S)  # learners do not wait for each other
+
+    def loop(worker: int) -> float:
+        model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).to(dtype)
+        optimizer = torch.optim.SGD(model.parameters(), lr=rate(0), momentum=0.5)
+        data = torch.Generator().manual_seed(worker)
+        for parameter in model.parameters():
+            nn.init.uniform_(parameter, -0.5, 0.5, generator=data)
+
+        def note(kind: str, fields: dict[str, Any]) -> None:
+            if kind in GUARD_EVENTS:
+                alarms.append((kind, worker))
+
+        with gm.join(
+            address, method=method, model=model, optimizer=optimizer, worker=worker, events=note
+        ) as run:
+            while not run.over:
+                in_step.wait()
+                x = torch.randn(32, 8, generator=data).to(dtype)
+                x *= 1e5 if (worker, run.steps_completed) == (1, bad_step) else 1
+                optimizer.param_groups[0]["lr"] = rate(run.steps_completed)
+                optimizer.zero_grad()
+                loss = (model(x).squeeze(1) - x[:, 0]).square().mean()
+                loss.backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 1e4)  # it stays finite
+                optimizer.step()
+                run.step(loss, num_samples=32)
+        moments = [state["momentum_buffer"] for state in optimizer.state.values()]
+        return max(float(own.abs().max()) for own in (*model.state_dict().values(), *moments))
+
+    with (
+        coordinator_and_syncers(folder, method, workers=2, rounds=ROUNDS) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        return alarms, max(threads.map(loop, range(2)))
+
+
+@pytest.mark.parametrize(
+    ("name", "bad_step", "dtype"),
+    [
+        ("diloco", 3, torch.float32),
+        ("gasloc", 63, torch.float32),
+        ("decoupled_diloco", 43, torch.bfloat16),  # only fragments of such a model are copied
+    ],
+)
+def test_a_bad_batch_leaves_no_trace_in_weights_buffers_or_optimizer(
+    tmp_path: Path, name: str, bad_step: int, dtype: torch.dtype
+) -> None:
+    alarms, largest = train(tmp_path, METHODS[name](inner_steps=H), bad_step=bad_step, dtype=dtype)
+    assert alarms == [("update_rejected", 1)]
+    assert largest <= H * ROUNDS  # the count of batches
+
+
+def test_the_restart_of_a_schedule_raises_no_alarm(tmp_path: Path) -> None:
+    def rate(step: int) -> float:
+        return 1e-5 if H <= step < 6 * H else 0.02
+
+    assert not train(tmp_path, gm.DiLoCo(inner_steps=H), rate=rate)[0]
+
+
+def test_a_run_that_explodes_at_all_sites_from_the_start_fails(tmp_path: Path) -> None:
+    with pytest.raises(RunFailed, match="diverged"):
+        train(tmp_path, gm.DiLoCo(inner_steps=H), rate=lambda step: 5.0)
