@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.settings import ClusterSettings
@@ -166,7 +168,8 @@ def test_going_on_is_refused_before_anything_is_changed(
     lock.release()
     assert store.exists() and (run / "program.json").read_text() == about
     assert stopped_run(run, {}, ["cluster.restarts=5"]).run_id == "abc"
-    assert not store.exists()
+    with closing(Store(store)) as kept:  # for the run's history
+        assert kept.load() is None
 
 
 def test_a_recipe_and_a_program_are_not_resumed_as_each_other(

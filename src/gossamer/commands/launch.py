@@ -144,13 +144,7 @@ def launch(
     if restarts is not None:
         changes.append(f"cluster.restarts={restarts}")
     if program or (resume is not None and (resume / PROGRAM_JSON).is_file()):
-        if recipe is not None and program:
-            raise ConfigError(f"give the recipe {str(recipe)!r} or a program after `--`, not both")
-        if recipe is not None:
-            raise ConfigError(
-                f"the workers of {str(resume)!r} are programs, and have no recipe; leave out "
-                f"{str(recipe)!r}"
-            )
+        _refuse_recipe(recipe, None if program else resume)
         asked = {
             "words": program,
             "method": method,
@@ -168,6 +162,18 @@ def launch(
     where: On = on or "local"
     _launch_recipe(
         _plan(recipe, changes, out, resume, where), where, gpus, json=json, metrics=metrics
+    )
+
+
+def _refuse_recipe(recipe: Path | None, resumed: Path | None) -> None:
+    """Raise `ConfigError` for a recipe beside a program: one given, or that of a `resumed` run."""
+    if recipe is None:
+        return
+    if resumed is None:
+        raise ConfigError(f"give the recipe {str(recipe)!r} or a program after `--`, not both")
+    raise ConfigError(
+        f"the workers of {str(resumed)!r} are programs, and have no recipe; leave out "
+        f"{str(recipe)!r}"
     )
 
 
