@@ -140,6 +140,7 @@ class RecipeSession(Session):
             self._record("not_measured", {**about, "reason": str(error)})
             return
         self._record_measurement({**about, **fields})
+        self._coordinator.note_measurement({**about, **fields})
 
     def _record_measurement(self, event: Mapping[str, Any]) -> None:
         self._record("measure", event)

@@ -322,6 +322,17 @@ class Coordinator:
         )
         return {"incidents": incidents, "held_out": held_out and HeldOutLoss(**held_out)}
 
+    def note_measurement(self, event: Mapping[str, Any]) -> None:
+        """Add a launcher's evaluation of the averaged model to the history, unless it is closed."""
+        if not self._closing:
+            index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
+            generation = self.membership.generation
+            fields = {"round": index, "eval_loss": loss, "replica": False}
+            self.history.add("measure", fields, generation)
+            if l2:
+                fields = {"round": index, "l2": l2, "js": event["js_distance"]}
+                self.history.add("disagreement", fields, generation)
+
     async def _tick(self) -> None:
         """Advance the membership's time periodically, which ends the leases that run out."""
         every_s = min(0.25, self._plan.deadline_s / 8)
