@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -80,7 +81,7 @@ def share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
     A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
     """
 
-    def on_evaluate(
+    def _on_evaluate(
         call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
     ) -> Any:
         was_stopping = control.should_training_stop
@@ -90,7 +91,7 @@ def share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
             control.should_training_stop = False
         return control
 
-    hooks.enter_context(_wrapped(trainer.callback_handler, "on_evaluate", on_evaluate))
+    hooks.enter_context(_wrapped(trainer.callback_handler, "on_evaluate", _on_evaluate))
     if trainer.args.load_best_model_at_end:
         _warn_of_own_best(run, "load_best_model_at_end")
     elif trainer.args.save_strategy == "best":
@@ -105,7 +106,7 @@ def share_lightning_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
         hook(*given)
         is_new = trainer.should_stop and not was_stopping and not run.over
         # A stop for NaN is no success: that worker leaves.
-        if is_new and torch.as_tensor(trainer.callback_metrics.get(monitor, 0)).isfinite().all():
+        if is_new and math.isfinite(trainer.callback_metrics.get(monitor, 0)):
             trainer.should_stop = False
             if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
                 run.end_early(f"early stopping by {monitor}")
