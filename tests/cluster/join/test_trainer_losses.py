@@ -31,6 +31,7 @@ class HalfDone:
     """A run that has done 4 of 8 steps."""
 
     tokens = None
+    _state = SimpleNamespace(has_position_of=lambda loader: False)
     _planned_steps = 8
     _own = SimpleNamespace(ranks_per_batch=1)
     over, num_steps, steps_completed = False, 8, 4

@@ -208,19 +208,13 @@ def join(
     if method.makes_own_steps:
         _check_own_steps(method, master_weights, rejoin_moments)
     _warn_of_crashing_forks()
-    environment = (
-        WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
-    )
-    if environment.coordinator is None:
-        raise ConfigError(
-            "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
-        )
+    address, environment = _environment(address)
     if site is None and worker is None:
         environment.check_alone(os.environ)
     if folder is not None:
         Home.of(folder)  # refuses a URL that nothing can write to
     options = _Options(
-        address=environment.coordinator,
+        address=address,
         method=method,
         seed=seed,
         worker=environment.worker if worker is None else worker,
@@ -249,6 +243,18 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _environment(address: str | None) -> tuple[str, WorkerEnvironment]:
+    """Return the coordinator's address, and without a given one what a launcher has set."""
+    environment = (
+        WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
+    )
+    if environment.coordinator is None:
+        raise ConfigError(
+            "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
+        )
+    return environment.coordinator, environment
 
 
 def _own_runs() -> list[Run]:
