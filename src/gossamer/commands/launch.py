@@ -135,10 +135,6 @@ def launch(
     check_metrics_address(metrics)
     if resume is not None and out is not None:
         raise ConfigError("--resume continues the run in its own folder; leave out --out")
-    if resume is not None:
-        from gossamer.launch.rollback import set_results_aside
-
-        set_results_aside(resume)
     program = context.meta[PROGRAM]
     changes = list(changes or [])
     if restarts is not None:
@@ -264,9 +260,11 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     from gossamer.commands.train import changed_recipe, check_end, with_other_end
     from gossamer.deployment import job_of
     from gossamer.launch.recipe_session import LaunchPlan, clear, first_round, step_offsets
+    from gossamer.launch.rollback import set_results_aside
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
 
+    set_results_aside(path)
     folder = RunFolder(path)
     if folder.recipe().run.world != "cluster":
         command = gossamer_command("train", "--resume", path)

@@ -19,6 +19,7 @@ from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
+from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import Session, follow
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
@@ -121,6 +122,7 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
 
 def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) -> ProgramPlan:
     """Return the plan to resume the run in a folder. Raises `ConfigError`; see `new_run`."""
+    set_results_aside(folder)
     if not (folder / PROGRAM_JSON).is_file():
         RunFolder(folder).settings()  # which refuses a folder without a run
         raise ConfigError(

@@ -14,6 +14,8 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.replay.conductor import Replay
+from gossamer.replay.tapes import read_tapes
 from gossamer.utils.checkpoint_folders import complete, read_sealed
 from harnesses.command_line import Outcome, gossamer
 from harnesses.joining import coordinator
@@ -61,7 +63,10 @@ def test_a_rollback_without_changes_ends_with_the_same_bits(
     assert list(complete(aside)) == [6, 7, 8] and (aside / "final.safetensors").is_file()
     if method == "diloco":
         assert gossamer("rollback", store, "--to", "3", "--skip-data").code == 0
-        assert again(run) != uninterrupted
+        skipped = again(run)
+        replayed = Replay(read_tapes(run.folder), run.job).run()
+        assert [one.vectors[0].numpy().tobytes().hex() for one in replayed] == skipped
+        assert skipped != uninterrupted
 
 
 def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
