@@ -26,6 +26,7 @@ from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
+from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command
@@ -265,6 +266,9 @@ class Session(ABC):
             return  # the processes were asked to end
         if fields.get("start") == "wait":
             return  # nothing is decided yet
+        if kind in GUARD_EVENTS:  # the worker's journal records it
+            self._view.say(event_line(kind, fields, name=self._name))
+            return
         self._record(kind, fields)
         self._fold.add(kind, fields, time_s=self._clock.time_s())
         if kind == "leaving" and fields["worker"] is None:

@@ -97,6 +97,7 @@ from gossamer.membership.rollback import decide
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, note_of, status_of, view_of
+from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.utils.shell import print_note
 
 KEPT_EVENTS = 10  # in the status
@@ -200,9 +201,15 @@ class Coordinator:
         base = random.getrandbits(32)
         return Membership(self._plan, run_id, history=history, base=base, now_s=now)
 
+    def _on_stored(self, row: dict[str, Any]) -> None:
+        """Pass an event of the history to the trackers, and a worker's alarm to the listener."""
+        self._trackers(row)
+        if row["kind"] in GUARD_EVENTS and self._listener is not None:
+            self._listener(row["kind"], {key: row[key] for key in row if key != "kind"})
+
     def _open_history(self) -> None:
         run_id = self.membership.run_id
-        self.history = History(self._store, run_id, self.settings.workers, self._trackers)
+        self.history = History(self._store, run_id, self.settings.workers, self._on_stored)
         about = {"run_id": run_id, **self.settings.identity()}
         self.history.add("start", about, self.membership.generation)
 
