@@ -134,6 +134,9 @@ class Page:
             results=Markup(self._results()),
             histories=self._histories,
             losses=self._losses,
+            of_replicas=[
+                r.label for r in self.records if any(e.get("replica") for e in r.of("measure"))
+            ],
             sweeps=self._sweeps,
             runs=self._runs,
             first_run=max(timed, key=_interest).label if timed else None,
