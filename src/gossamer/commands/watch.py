@@ -7,6 +7,7 @@ import threading
 import time
 import webbrowser
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -56,7 +57,8 @@ def watch(
     from gossamer.utils.files import SCHEMA_VERSION
 
     newest = _follow(runs, certs, proxy)
-    newest().html()  # says at once what is wrong with a run, or that a package is missing
+    # Says at once what is wrong with a run, or that a package is missing.
+    replace(newest(), histories=()).html()
     try:
         server = PageServer(newest, port)
     except OSError as error:

@@ -112,6 +112,7 @@ class RunHistory:
             for event in sorted(events, key=lambda event: event["at_s"])
         ]
         start, last = self._start, rounds[-1] if rounds else {}
+        newest = (self.of("round", "rollback") or [last])[-1]  # its target may be thinned away
         settings = dict(flat(start["configuration"]))
         row = {
             "label": self.label,
@@ -119,7 +120,7 @@ class RunHistory:
             "world": "cluster",
             "workers": start["workers"],
             "rounds": start["rounds"],
-            "rounds_done": last.get("round", 0),
+            "rounds_done": newest.get("to_round", last.get("round", 0)),
             "last_train_loss": last.get("train_loss"),
             "eval_loss": measures[-1]["eval_loss"] if measures else None,
             "utilization": last.get("utilization"),
