@@ -148,7 +148,7 @@ def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
         from bokeh.models import PlainText
 
         zoom = next(iter(zooms.values()))
-        plot = empty_figure(
+        plot = _figure(
             y_axis_label="loss (lower is better)",
             y_axis_type="log" if is_logarithmic else "linear",
             x_range=zoom.x,
@@ -241,7 +241,7 @@ def _sweep_plot(
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, PlainText
 
-        plot = empty_figure(y_axis_label=label, x_range=(-0.4, len(swept.values) - 0.6))
+        plot = _figure(y_axis_label=label, x_range=(-0.4, len(swept.values) - 0.6))
         plot.xaxis.axis_label = PlainText(text=swept.key)
         plot.xaxis.ticker = list(range(len(swept.values)))
         plot.xaxis.major_label_overrides = {
@@ -298,7 +298,7 @@ def timeline_plot(record: Record, name: str) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, Range1d
 
-        plot = empty_figure(x_axis_label=label, y_axis_label="worker")
+        plot = _figure(x_axis_label=label, y_axis_label="worker")
         if is_cut:
             shown = ends[_ROUNDS_SHOWN - 1]
             plot.x_range = Range1d(start=0, end=shown, reset_start=0, reset_end=end_s / unit.size)
@@ -346,7 +346,7 @@ def exchange_plot(record: Record, name: str, look: Look) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool, Range1d
 
-        plot = empty_figure(x_axis_label="to worker", y_axis_label="from worker", max_width=460)
+        plot = _figure(x_axis_label="to worker", y_axis_label="from worker", max_width=460)
         plot.rect(
             "receiver",
             "sender",
@@ -401,7 +401,7 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool
 
-        plot = empty_figure(x_axis_label="round", y_axis_label=label)
+        plot = _figure(x_axis_label="round", y_axis_label=label)
         dots: list[DataRenderer] = []
         for run, name in names.items():
             own: dict[str, Any] = {"color": looks[name].colour, "name": name}
@@ -439,9 +439,7 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
         from bokeh.models import HoverTool
 
-        plot = empty_figure(
-            x_axis_label=f"sent by all workers ({unit.name})", y_range=list(sent)[::-1]
-        )
+        plot = _figure(x_axis_label=f"sent by all workers ({unit.name})", y_range=list(sent)[::-1])
         colours = [look.colour for look in legend.values()]
         plot.hbar_stack(kinds, y="run", height=0.7, source=sources["bytes"], color=colours)
         plot.add_tools(
@@ -453,7 +451,12 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
     return Plot("bytes", columns, draw, about, legend, height=110 + 34 * len(sent))
 
 
-def empty_figure(**options: Any) -> Figure:
+def figure_over_rounds(*, is_logarithmic: bool) -> Figure:
+    """Return an empty figure with the rounds on its x axis."""
+    return _figure(x_axis_label="round", y_axis_type="log" if is_logarithmic else "linear")
+
+
+def _figure(**options: Any) -> Figure:
     """Return an empty figure as large as its container, readable on white and on black."""
     from bokeh.plotting import figure
 

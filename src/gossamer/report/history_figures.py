@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gossamer.report.figures import Plot, empty_figure
+from gossamer.report.figures import Plot, figure_over_rounds
 from gossamer.report.history import RunHistory
 from gossamer.report.plots import INK, Columns, Look, looks
 from gossamer.report.records import Event
@@ -111,7 +111,7 @@ def _plot(
         from bokeh.core.property.vectorization import value
         from bokeh.models import HoverTool
 
-        plot = empty_figure(x_axis_label="round", y_axis_type="log" if is_logarithmic else "linear")
+        plot = figure_over_rounds(is_logarithmic=is_logarithmic)
         plot.xaxis.formatter.use_scientific = False
         if key in _FROM_ZERO:
             plot.y_range.update(start=0)
