@@ -260,6 +260,9 @@ class SyncerProcess(Process):
             if letter is not None and letter.note and letter.step <= last
         }
         if passed and self._keeper is not None:
+            # The last letter of a learner that has finished is not read above.
+            peers = self._newest_view().peers
+            passed |= {peer.worker: (last, 0) for peer in peers if peer.phase == "finished"}
             await self._in_thread("keeping a merge", self._rounds.note, passed)
             self._keeper.tell_need(last, beside=self._checkpoints.kept)
 
