@@ -334,6 +334,7 @@ def worker(
         evaluates=not tied,
         events=event_sink(tied=tied),
         digests=False,
+        journal=True,
     )
     if (note := auto_note(loaded.train.device)) is not None:
         event_sink(tied=tied)("device", {"message": note})

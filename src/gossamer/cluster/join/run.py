@@ -824,6 +824,7 @@ class Run:
                 worker=reserved.worker,
                 events=options.events,
                 digests=False,
+                journal=True,
                 evaluates=True,
             )
             self._signals.forward_to(self._process)

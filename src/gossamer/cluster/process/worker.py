@@ -99,7 +99,7 @@ class WorkerProcess(Process, Worker):
         events: Events = silent,
         digests: bool = True,
         evaluates: bool = False,
-        journal: bool = True,
+        journal: bool = False,
     ) -> None:
         Process.__init__(self, job, link, events)
         self._home = None if folder is None else Home.of(folder)
