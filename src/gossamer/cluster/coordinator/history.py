@@ -115,7 +115,8 @@ class History:
 
     def page(self, after: int) -> HistoryPage:
         """Return the shown events after an earlier page's `last`, as many as fit into a message."""
-        documents, room = [], MAX_MESSAGE_BYTES // 4  # escapes may triple a text
+        documents: list[str] = []
+        room = MAX_MESSAGE_BYTES // 4  # escapes may triple a text
         for index, document in self._store.query(
             "SELECT id, document FROM history INDEXED BY shown_in_order "
             "WHERE shown AND run = ? AND id > ? ORDER BY id LIMIT 1000",

@@ -70,7 +70,8 @@ class Outbox:
         """Return the oldest events, as many as fit into a message; they stay until `confirm`."""
         with self._lock:
             queued = list(islice(self._queue, EVENTS_SENT))
-        events, room = [], MAX_MESSAGE_BYTES // 4  # escapes may triple a text
+        events: list[SentEvent] = []
+        room = MAX_MESSAGE_BYTES // 4  # escapes may triple a text
         for number, at_s, kind, generation, fields in queued:
             try:
                 text = to_json(fields)
