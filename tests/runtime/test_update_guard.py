@@ -22,6 +22,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
+from harnesses.shard_groups import shard_groups, sharded
 
 H, ROUNDS = 10, 10
 SYSTEMS = ("diloco", "factored_gossip", "gasloc", "decoupled_diloco", "local_mixvr")
@@ -156,6 +157,8 @@ def test_one_value_of_a_long_vector_counts_however_large() -> None:
     vector = base.clone()
     vector[777_777] = 101
     assert distance(vector, base) == 100
+    with shard_groups(2) as (group, _):
+        assert distance(sharded(group, vector), sharded(group, base)) == 100
     vector[-1] = 3e38
     assert 1e18 < distance(vector, base) < torch.inf
 
