@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 import subprocess
@@ -24,6 +25,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import gossamer as gm
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, user_tensors
@@ -33,6 +35,22 @@ from harnesses.joining import PATIENCE_S, coordinator
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 METHOD = gm.LocalSGD(inner_steps=2)
+
+
+@pytest.fixture(autouse=True)
+def _end_loader_processes(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The garbage collector would wait 5 s for each."""
+    made, make = [], StatefulDataLoader._get_iterator
+
+    def noted(loader: Any) -> Any:
+        made.append(make(loader))
+        return made[-1]
+
+    monkeypatch.setattr(StatefulDataLoader, "_get_iterator", noted)
+    yield
+    for iterator in made:
+        if iterator._num_workers:
+            iterator._shutdown_workers()
 
 
 class Holder:
@@ -167,6 +185,15 @@ def test_a_loop_that_is_under_way_goes_back_with_the_run(num_workers: int, tmp_p
         assert list(islice(source, 9)) == abandoned
 
 
+def test_the_position_outlasts_a_return_at_an_earlier_round(tmp_path: Path) -> None:
+    """As of a fast learner with a slow donor, which is killed again before its next checkpoint."""
+    checkpoints = WorkerCheckpoints(tmp_path)
+    for number in (2, 8):
+        os.utime(checkpoints.write(Snapshot(number, {}, {})), (number, number))
+    assert checkpoints.set_aside(after=3) == checkpoints.folder_of()
+    assert checkpoints.write(Snapshot(4, {}, {})) == checkpoints.folder_of()
+
+
 def test_what_cannot_be_stored_is_refused_before_the_run(tmp_path: Path) -> None:
     def join(state: Any) -> None:
         with coordinator(tmp_path, METHOD, workers=1, rounds=1, linger_s=0.0) as address:
@@ -254,6 +281,7 @@ os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(tmp_path: Path) -> None:
     with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
         subprocess.run([sys.executable, "-c", TWO_RANKS, address, tmp_path], check=True)

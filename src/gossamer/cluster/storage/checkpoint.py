@@ -438,9 +438,19 @@ class WorkerCheckpoints(Checkpoints):
         return {name: write_tensors(folder / name, tensors) for name, tensors in parts.items()}
 
     def folder_of(self, round_index: int | None = None) -> Path | None:
-        """Return the folder of a round's checkpoint, by default the newest; None without one."""
+        """Return the folder of a round's checkpoint, or of the last written; None without one.
+
+        That may be one which `set_aside` has renamed: the worker's data had gone on from there.
+        """
         rounds = [number for number in self.numbers() if round_index in (None, number)]
-        return self._folder(rounds[-1]) if rounds else None
+        own = self._folder(rounds[-1]) if rounds else None
+        aside = complete(self.root, "abandoned-").values() if round_index is None else ()
+        found = filter(None, (own, *aside))
+        last = max(found, key=lambda folder: folder.stat().st_mtime_ns, default=None)
+        with suppress(CheckpointError):  # it is damaged
+            if last is not None and last != own and read_sealed(last).get("run_id") == self.run_id:
+                return last
+        return own
 
     def set_aside(self, *, after: int) -> Path | None:
         """Rename the newest checkpoint, if it is of a round after `after`; return the new folder.
