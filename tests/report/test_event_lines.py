@@ -27,6 +27,11 @@ def test_a_syncer_goes_on_from_a_merge_and_not_from_a_round() -> None:
     assert told == "syncer 0 resumes from its checkpoint of merge 374"
 
 
+def test_a_change_names_the_site_that_has_made_it() -> None:
+    change = {"round": 3, "changes": {"optimizer.lr": [2, 1]}, "worker": 7}
+    assert "worker 7" in event_line("settings_changed", change)
+
+
 def test_losses_say_when_and_why() -> None:
     loss = Loss(worker=1, incarnation=1, cause="hang", reason="nothing heard for 6 s", round=19)
     told = event_line("lost", loss.model_dump(mode="json"))

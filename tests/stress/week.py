@@ -155,6 +155,7 @@ def wild_update(week: Week) -> None:
     week.start_run(rate_factor=1.0)
     week.train_until(KILL_ROUND)
     week.wait("the alert of the wild update", lambda: "GossamerUpdateRejected" in week.fired())
+    week.check("checkpoints in site-0" in week.said("site-0-0"), "a site says what disk it needs")
 
 
 def killed_site(week: Week) -> None:
@@ -189,6 +190,8 @@ def rollback(week: Week) -> None:
     week.exit_codes()
     week.start_run(rate_factor=0.5)
     week.train_until(ROUNDS - 2)
+    if "syncer" in week.run:
+        week.check("syncer 0 goes back" in week.said("coordinator"), "the syncer goes back too")
     for worker, rank in RANKS:
         *_, before, after = week.starts(worker, rank)
         last, first = before[-1], after[0]

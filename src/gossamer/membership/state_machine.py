@@ -563,7 +563,11 @@ class Membership:
             attempt=record.attempts,
             generation=self.generation,
         )
-        self._events.append(("entry", record.entry.model_dump(mode="json")))
+        event = record.entry.model_dump(mode="json")
+        goes_back = start == "checkpoint" and record.generation < last_generation(self.rollbacks)
+        if goes_back and record.role == "syncer":  # only it knows which merge that round means
+            event |= {"start": "rollback", "round": self.rollbacks[-1].to_round}
+        self._events.append(("entry", event))
         self.revision += 1
 
     def _spoil(self, record: MemberRecord, failure: str) -> None:
@@ -736,6 +740,7 @@ class Membership:
             self.generation = 1 + max(self.generation, *(record.generation for record in workers))
             if self.rollbacks and self.generation == last_generation(self.rollbacks) + 1:
                 self._events.append(("rollback", self.rollbacks[-1].event()))
+                self.accounts.go_back(self.rollbacks[-1].to_round)  # syncers go back too
         members = tuple(rounds)
         round_index = min(rounds.values())
         if not self.plan.num_syncers:  # which keep what was merged

@@ -16,6 +16,7 @@ _STARTS = {
     "seed": "begins at round {round} with the parameters of the seed",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "donor": "joins at round {round} and takes the state of worker {donor}",
+    "rollback": "goes back to its checkpoint of round {round}",
     "learners": "has no checkpoint of the run, and starts again from the learners' values",
     "wait": "waits for its turn",
     "over": "came after the last round",
@@ -31,7 +32,8 @@ def event_line(
         name: returns the name of a peer id; by default all are workers.
     """
     if kind == "settings_changed":
-        return changes_line(fields["round"], fields["changes"])
+        by = "" if fields.get("worker") is None else f", as {name(fields['worker'])} reports"
+        return changes_line(fields["round"], fields["changes"]) + by
     if kind == "rates":
         return _rates_line(fields["sources"])
     peer_id = fields.get("worker")

@@ -373,7 +373,7 @@ class SimCoordinator:
         elif kind == "joined" and fields["donor"] is not None:
             joined = {name: fields[name] for name in ("worker", "donor", "round")}
             self._run.emit("joined", {**joined, "time_s": now_s})
-        elif kind == "entry" and fields["start"] == "checkpoint":
+        elif kind == "entry" and fields["start"] in ("checkpoint", "rollback"):
             resumed = {name: fields[name] for name in ("worker", "round")}
             self._run.emit("resumed", {**resumed, "time_s": now_s})
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 import gossamer as gm
+from gossamer.cluster.process.trainer import ProcessProgress
 from harnesses.joining import coordinator
 
 
@@ -31,3 +32,12 @@ def test_copies_from_and_to_the_model_are_no_goodput(tmp_path: Path) -> None:
     useful_s = run.summary["goodput"] * run.summary["time_s"]
     assert len(copies_s) >= 6  # before and after each round
     assert 5 * 0.02 < useful_s < run.summary["train_time_s"] - sum(copies_s[:5])
+
+
+def test_other_work_is_no_goodput_while_it_lasts() -> None:
+    progress = ProcessProgress()
+    progress.trainings = 1
+    with progress.busy("evaluation", 60):
+        progress.trains_since_ns = time.monotonic_ns()
+        time.sleep(0.01)
+        assert progress.useful_s() <= 0

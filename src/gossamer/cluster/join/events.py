@@ -29,7 +29,8 @@ class ListenerThread:
 
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
         """Queue an event for the listener. Raises `RuntimeError` after `close`."""
-        if fields.get("is_bottleneck"):  # no fault of the program, so `-W error` must not end it
+        # These are no faults of the program, so `-W error` must not end it.
+        if fields.get("is_bottleneck") or kind == "disk":
             _log.warning("%s", fields["message"])
         elif kind in GUARD_EVENTS:
             _log.warning("%s", alarm_line(kind, fields))

@@ -86,6 +86,7 @@ class ProcessProgress(Progress):
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
+    _aside_since_s: float | None = None  # when the user's work within it began
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
@@ -97,12 +98,20 @@ class ProcessProgress(Progress):
         began_s = time.monotonic()
         counts_as_training = self.trainings > 0 and not self.busy_works
         self.busy_works[work] = began_s + at_most_s
+        if counts_as_training:
+            self._aside_since_s = began_s
         try:
             yield
         finally:
             del self.busy_works[work]
             if counts_as_training:
+                self._aside_since_s = None
                 self.aside_s += time.monotonic() - began_s
+
+    def useful_s(self) -> float:
+        """Return the useful time, without the user's other work that is under way."""
+        since_s = self._aside_since_s
+        return super().useful_s() - (0.0 if since_s is None else time.monotonic() - since_s)
 
     @contextmanager
     def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:
