@@ -260,22 +260,19 @@ TWO_RANKS = """
 import os, sys, torch, torch.distributed as dist, gossamer as gm
 from torch.distributed.fsdp import fully_shard
 from torchdata.stateful_dataloader import StatefulDataLoader
-address, folder = sys.argv[1:]
+address, folder, start = *sys.argv[1:3], int(sys.argv[3])
 rank = int(os.fork() == 0)
-dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
-seen = []
-for start in range(2):
-    model, average = (fully_shard(torch.nn.Linear(2, 3)) for _ in range(2))
-    loader = StatefulDataLoader(range(100), 1 + rank)
-    with gm.join(address, method=gm.LocalSGD(inner_steps=2), model=model, folder=folder,
-                 site=dist.group.WORLD, state={"data": loader, "average": average}) as run:
-        if start:
-            assert average.weight.full_tensor().equal(before)
-        before = average.weight.full_tensor()
-        for _, batch in zip(range(2), loader):
-            seen += batch.tolist()
-            run.step()
-assert seen == list(range(4 * (1 + rank))), seen
+dist.init_process_group("gloo", f"file://{folder}/store-{start}", rank=rank, world_size=2)
+torch.manual_seed(0)
+model, *averages = (fully_shard(torch.nn.Linear(2, 3)) for _ in range(3))
+loader, seen = StatefulDataLoader(range(100), 1 + rank), []
+with gm.join(address, method=gm.LocalSGD(inner_steps=2), model=model, folder=folder,
+             site=dist.group.WORLD, state={"data": loader, "average": averages[start]}) as run:
+    assert averages[start].weight.full_tensor().equal(averages[0].weight.full_tensor())
+    for _, batch in zip(range(2), loader):
+        seen += batch.tolist()
+        run.step()
+assert seen == list(range(start * len(seen), (start + 1) * len(seen))), seen
 os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
@@ -283,8 +280,10 @@ os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(tmp_path: Path) -> None:
-    with coordinator(tmp_path, METHOD, workers=1, rounds=2, linger_s=0.0) as address:
-        subprocess.run([sys.executable, "-c", TWO_RANKS, address, tmp_path], check=True)
+    for start in range(2):
+        with coordinator(tmp_path, METHOD, workers=1, rounds=1 + start, linger_s=0.0) as address:
+            command = [sys.executable, "-c", TWO_RANKS, address, str(tmp_path), str(start)]
+            subprocess.run(command, check=True)
     told: list[str] = []
     state_of(data=Holder()).load(tmp_path / "worker-000/round-000002", told.append)
     assert "'data'" in told[-1] and "from 2 to 1" in told[-1]
