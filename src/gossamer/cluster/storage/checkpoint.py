@@ -445,7 +445,7 @@ class WorkerCheckpoints(Checkpoints):
         rounds = [number for number in self.numbers() if round_index in (None, number)]
         own = self._folder(rounds[-1]) if rounds else None
         aside = complete(self.root, "abandoned-").values() if round_index is None else ()
-        found = filter(None, (own, *aside))
+        found: list[Path] = [folder for folder in (own, *aside) if folder is not None]
         last = max(found, key=lambda folder: folder.stat().st_mtime_ns, default=None)
         with suppress(CheckpointError):  # it is damaged
             if last is not None and last != own and read_sealed(last).get("run_id") == self.run_id:
