@@ -112,7 +112,7 @@ def _plot(
         from bokeh.models import HoverTool
 
         plot = figure_over_rounds(is_logarithmic=is_logarithmic)
-        plot.xaxis.formatter.use_scientific = False
+        plot.xaxis.formatter.update(use_scientific=False)
         if key in _FROM_ZERO:
             plot.y_range.update(start=0)
         lines: list[Any] = []

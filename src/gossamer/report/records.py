@@ -421,7 +421,7 @@ def _gathered_records(run: GatheredRun) -> list[Record]:
 
 def _worker_record(journal: StoredJournal, run: Record) -> Record:
     start, events = journal.start, _without_repeats(journal.events)
-    last = next((event for event in reversed(events) if event["kind"] == "round"), {})
+    last: Mapping[str, Any] = next((e for e in reversed(events) if e["kind"] == "round"), {})
     totals = last.get("totals", {})
     is_finished = events[-1]["kind"] == "end"
     path = journal.path / SUMMARY

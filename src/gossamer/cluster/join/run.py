@@ -829,7 +829,8 @@ class Run:
             )
             self._signals.forward_to(self._process)
             self._process.on_step_offset = self._set_step_offset
-            self._own.on_changes = partial(self._loop.call_soon_threadsafe, self._process.announce)
+            announce: Callable[..., None] = self._process.announce
+            self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
             self._own.count_rounds = lambda: progress.rounds_completed
             self._own.copying = partial(progress.working, "copying its model", is_awaited=True)

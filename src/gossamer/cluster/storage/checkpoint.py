@@ -357,7 +357,9 @@ class Checkpoints:
         stays = was_milestone or self.retention.is_milestone(number)
         return {"generation": self.generation, **({"milestone": True} if stays else {})}
 
-    def link(self, number: int, source: Checkpoints, original: int, **changes: object) -> None:
+    def link(
+        self, number: int, source: Checkpoints, original: int, changes: dict[str, Any]
+    ) -> None:
         """Make a checkpoint of hard links to one of `source`, with changes to its document."""
         self._check_owner()
         source._check_owner()

@@ -50,7 +50,7 @@ class SyncerRounds(Checkpoints):
         marks = {number: {"milestone": self.retention.is_milestone(number)} for number in due}
         for number in sorted(self.retention.kept(marks)):
             learners = sorted(learner for learner, done in self._passed.items() if done >= number)
-            self.link(number, self._merges, merge, merge=merge, learners=learners)
+            self.link(number, self._merges, merge, {"merge": merge, "learners": learners})
         self._prune()
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
@@ -61,5 +61,5 @@ class SyncerRounds(Checkpoints):
         if merges.offer().generation < last_generation(rollbacks):
             self._passed.clear()
             if self.verify(to):
-                merges.link(self.labels()[to]["merge"], self, to, milestone=False)
+                merges.link(self.labels()[to]["merge"], self, to, {"milestone": False})
         merges.abandon(rollbacks)
