@@ -275,7 +275,9 @@ class WorkerContext(Outlet, Mail):
 
     async def compute_untaped(self, work: Callable[[], float]) -> float:
         """See `gossamer.runtime.guard.updates.GuardedContext`."""
-        return work() if self._in_thread is None else float(await self._in_thread(work))
+        other = self._untaped()
+        other.end_guard()  # which would take this for the method's arithmetic
+        return await other.compute(work)
 
     def now(self) -> float:
         return asyncio.get_running_loop().time() if self.recorder is None else self.recorder.now()
