@@ -12,6 +12,9 @@ from gossamer.cluster.net.addresses import is_loopback, split_address
 from gossamer.cluster.net.certs import Identity, identity_of
 from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
+_PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
+_PROBE_MAX_S = 600
+
 Dial = Callable[[str, float], socket.socket]
 """Opens a connection to HOST:PORT within so many seconds. Raises `OSError`."""
 
@@ -24,12 +27,12 @@ def dial_tcp(address: str, timeout_s: float) -> socket.socket:
         raise OSError(f"{address!r} has no valid host name") from None
 
 
-def listen_at(host: str) -> socket.socket:
-    """Return a socket that listens at a free port of `host`. Raises `OSError`."""
+def listen_at(host: str, port: int = 0) -> socket.socket:
+    """Return a socket that listens at `host`; port 0 takes a free one. Raises `OSError`."""
     # The name "localhost" has an address of each family; "::" stands for both, as in gRPC.
     family = min(found[0] for found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
     is_dual = host == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server((host, 0), family=family, dualstack_ipv6=is_dual)
+    return socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
 
 
 def send_at_once(connected: socket.socket) -> None:
@@ -94,6 +97,21 @@ class Connection:
         return (
             None if is_loopback(self._socket.getpeername()[0]) else usage.least_round_trip_s or None
         )
+
+    def keep_alive(self, period_s: float) -> None:
+        """Have the kernel probe the idle connection, so that no NAT or firewall forgets it."""
+        if self._socket.family not in (socket.AF_INET, socket.AF_INET6):
+            return  # a tunnel has pings of its own
+        seconds = int(min(max(period_s, 1), _PROBE_MAX_S))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in (
+            ("TCP_KEEPIDLE", seconds),
+            ("TCP_KEEPALIVE", seconds),  # the same on macOS
+            ("TCP_KEEPINTVL", seconds),
+            ("TCP_KEEPCNT", _PROBES_MAX),
+        ):
+            if hasattr(socket, name):
+                self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def set_timeout(self, timeout_s: float) -> None:
         """Set how long a read or write may wait without moving a byte."""

@@ -71,6 +71,8 @@ class GrpcTransport(Transport, Mail):
         run_id: of the run; messages of another are refused.
         listen: "host:port" to listen on; port 0 takes a free one.
         advertise: the address that peers are given, if that is another.
+        data_port: the number of the port for large payloads; the r-th rank of a machine adds r.
+            None: a free one. That of `listen`: peers connect to no other port.
         credentials: this process's certificate; None only if `listen` and all peers are on
             loopback.
         limits: bounds on what peers may send.
@@ -96,6 +98,7 @@ class GrpcTransport(Transport, Mail):
         listen: str,
         credentials: Credentials | None,
         advertise: str | None = None,
+        data_port: int | None = None,
         limits: Limits | None = None,
         rate: float | None = None,
         delay_s: float = 0.0,
@@ -134,7 +137,9 @@ class GrpcTransport(Transport, Mail):
         self._background: dict[asyncio.Task[None], None] = {}
         self._advertise = advertise
         self._tunnels = None if tunnels is None else Tunnels(tunnels, warn)
-        ends = DataEnds(credentials, self._limits, self._up, self._down, dial, self._tunnels)
+        ends = DataEnds(
+            credentials, self._limits, self._up, self._down, dial, self._tunnels, data_port
+        )
         if ranks is None:
             self._data_path = DataPath(worker, ends, advertise, warn)
         else:

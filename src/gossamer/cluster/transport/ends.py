@@ -43,6 +43,7 @@ class DataEnds:
     down: RateLimiter
     dial: Dial = dial_tcp
     tunnels: Tunnels | None = None
+    number: int | None = None
     port: DataPort | None = None
     _lender: Lender | None = None
     _fetcher: Fetcher | None = None
@@ -52,7 +53,9 @@ class DataEnds:
         """Listen at `host`, unless the port is open already. Raises `OSError`."""
         with self._lock:
             if self.port is None:
-                lender = self._lender = Lender(host, self.credentials, self.limits, self.up)
+                lender = self._lender = Lender(
+                    host, self.credentials, self.limits, self.up, self.number or 0
+                )
                 self.port = DataPort(join_address(public_host, lender.port), lender.port_id)
                 if self.tunnels is not None:
                     local = reachable(join_address(host, lender.port))

@@ -3,7 +3,7 @@
 The pieces from one data port wait in one queue, in the order of their messages, so that the first
 message is complete early. They are dealt to a pool of as many connections as the path needs
 (`growth`), to each in proportion to its rate. If one breaks, what it had not yet received goes back
-to the queue's front. Idle connections close; what was measured of their path is kept.
+to the queue's front. Connections stay open between rounds.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ _STEPS_OF_WINDOW, _STEP_BYTES_MAX = 32, 128 << 10  # progress is counted in step
 _AHEAD_BYTES, _AHEAD_PIECES = 64 << 20, 256  # that one connection has asked for and not received
 _AHEAD_BYTES_LEAST = 2 << 20  # of a pool: its requests may wait in a deep queue
 _SHARED_S, _SHARED_BYTES_LEAST = 0.025, 96 << 10  # asked ahead on all short paths, and on each
-_REPLACE_S = 1.0  # before a pool that still has connections replaces one; doubles up to `IDLE_S`
+_REPLACE_S = 1.0  # before a pool that still has connections replaces one; it doubles
+_REPLACE_MAX_S = 30.0
 _IN_USE_S = 1.0  # after its last byte
 _DIAL_S = 3.0  # the time that a firewall which drops packets costs; one lost packet is survived
 _SILENT_KEEPALIVES = 1.5  # a connection is replaced twice before its messages' watchdogs give up
@@ -449,6 +450,7 @@ class _Pool:
             connection.handshake(settings.keepalive_s)
             if connection.read(ID_BYTES) != self._port.port_id:  # nothing is sent to a stranger
                 raise ConnectionError("another program answers there")
+            connection.keep_alive(settings.keepalive_s)
             settings.reached.add(self._port)
             connection.set_timeout(_SILENT_KEEPALIVES * settings.keepalive_s)
             with self._changed:
@@ -579,9 +581,9 @@ class _Pool:
             now = time.monotonic()
             if len(self._lanes) > 1:
                 if now >= self._grows_at:  # those that fail together count once
-                    is_repeated = now < self._grows_at + IDLE_S
+                    is_repeated = now < self._grows_at + _REPLACE_MAX_S
                     self._replace_s = (
-                        min(2 * self._replace_s, IDLE_S) if is_repeated else _REPLACE_S
+                        min(2 * self._replace_s, _REPLACE_MAX_S) if is_repeated else _REPLACE_S
                     )
                     self._grows_at = now + self._replace_s
                 self._remove(lane)

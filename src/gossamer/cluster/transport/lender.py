@@ -47,7 +47,7 @@ class Lender:
     """One process's data port, with a thread for each connection. All methods are thread-safe.
 
     Args:
-        host: to listen at; the system picks the port.
+        host, port: to listen at; port 0 takes a free one.
         credentials: None: plain text.
         limiter: of the link's sending direction.
 
@@ -55,7 +55,12 @@ class Lender:
     """
 
     def __init__(
-        self, host: str, credentials: Credentials | None, limits: Limits, limiter: RateLimiter
+        self,
+        host: str,
+        credentials: Credentials | None,
+        limits: Limits,
+        limiter: RateLimiter,
+        port: int = 0,
     ) -> None:
         self._tls = None if credentials is None else credentials.for_socket(accepts=True)
         self._limits = limits
@@ -64,7 +69,7 @@ class Lender:
         self._lock = threading.Lock()
         self._threads: dict[Connection, threading.Thread] = {}
         self._closed = threading.Event()
-        self._listener = listen_at(host)
+        self._listener = listen_at(host, port)
         self._listener.settimeout(_ACCEPT_S)
         self.port: int = self._listener.getsockname()[1]
         self.port_id = os.urandom(ID_BYTES)
@@ -133,6 +138,7 @@ class Lender:
         limits = self._limits
         try:
             caller = connection.handshake(max(limits.header_timeout, limits.keepalive))
+            connection.keep_alive(limits.keepalive)
             connection.write(self.port_id)
             connection.set_timeout(2 * IDLE_S + limits.keepalive)  # the caller gives up first
             while True:

@@ -23,7 +23,7 @@ from gossamer.errors import ConfigError
 
 BLOCK_BYTES_MAX = 1 << 19  # a block is still in the cache when it is checked
 BLOCK_BYTES_LEAST = 1 << 10  # of the sizes that may be asked for, which are multiples of it
-IDLE_S = 30.0  # after which a connection is closed, before a firewall forgets it silently
+IDLE_S = 86400.0  # after which a connection is closed
 
 REQUEST = struct.Struct(f">{ID_BYTES}sQQI")  # token, start, end, largest block
 BLOCK_START = struct.Struct(">I")  # length
