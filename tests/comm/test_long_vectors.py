@@ -16,6 +16,7 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_mean
 from gossamer.comm.context import Context, Round
 from gossamer.comm.outer_step import outer_gradient, outer_step
+from gossamer.comm.rules import Rules
 from gossamer.comm.segments import SEGMENT_VALUES_MIN, SEGMENTS_MAX
 from gossamer.errors import CollectiveFailed, NonFiniteError, PayloadCorrupt
 from gossamer.mixing.merge import mean_of
@@ -96,7 +97,7 @@ def test_means_that_are_taken_early_change_no_result_and_leave_nothing_of_a_fail
     late = results(0.0)
     assert means_first == {False}
     means_first.clear()
-    monkeypatch.setattr(WorkerContext, "takes_means_early", True)
+    monkeypatch.setattr(WorkerContext, "rules", Rules(takes_means_early=True))
     assert torch.equal(results(0.0), late) and means_first == {True}
     on_lossy_links = [results(0.01, seed) for seed in range(6)]
     assert all(torch.equal(r, late) or torch.equal(r, values) for r in on_lossy_links)

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,6 @@ from gossamer.sim import syncers
 from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.network import letters
 from gossamer.sim.worker import SimWorker
-from gossamer.training.engine import Engine
 
 MACHINE = {"torch": "any", "threads": 1, "device": "cpu"}
 
@@ -67,11 +66,9 @@ class Taped:
             }  # fmt: skip
             self._tapes[place] = Tape(self.path(place), process, self._fail)
         ctx.recorder = self._tapes[place]
-        ways = {"beside": False, "estimates_tokens": ctx.estimates_tokens}
-        ways["takes_means_early"] = ctx.takes_means_early
-        ways["overlaps_slow_links"] = True
-        ways["norms_by_blocks"] = Engine.norms_by_blocks
-        with self._tapes[place].part({**ways, **about}):
+        with self._tapes[place].part(
+            {"beside": ctx.computes_in_thread, **asdict(ctx.rules), **about}
+        ):
             yield
 
     def killed(self, place: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,12 @@ from torch import Tensor
 from gossamer import cli
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
+from gossamer.comm.rules import Rules
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.membership.spec import SharedSettings
 from gossamer.methods import METHODS, LocalSGD
+from gossamer.migrations.tapes import rules_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
 from gossamer.replay.conductor import Replay, ReplayedWorker
@@ -138,7 +140,7 @@ def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
     job = job_of("diloco")
     with monkeypatch.context() as patch:
-        patch.setattr("gossamer.runtime.context.WorkerContext.takes_means_early", is_early)
+        patch.setattr(WorkerContext, "rules", Rules(takes_means_early=is_early))
         parameters = simulated(job)
     for path in run.glob(f"*/{tape.TAPE}"):
         path.write_text(path.read_text().replace('"takes_means_early":false,', ""))
@@ -155,6 +157,7 @@ def test_a_replay_clips_long_gradients_as_the_run_did(
     job = job_of("diloco", clip_norm=0.01)
     with monkeypatch.context() as patch:
         patch.setattr("gossamer.training.engine.Engine.norms_by_blocks", by_blocks)
+        patch.setattr(WorkerContext, "rules", Rules(norms_by_blocks=by_blocks))
         parameters = simulated(job)
     for path in run.glob(f"*/{tape.TAPE}"):
         path.write_text(path.read_text().replace(',"norms_by_blocks":false', ""))
@@ -170,7 +173,7 @@ def test_a_replay_sends_as_far_ahead_as_the_run_did(
     job = job_of(name)
     needs = itertools.cycle([0, 0, 0, 1 << 20, 0])
     with monkeypatch.context() as patch:
-        patch.setattr("gossamer.runtime.context.WorkerContext.takes_means_early", True)
+        patch.setattr(WorkerContext, "rules", Rules(takes_means_early=True))
         patch.setattr("gossamer.runtime.context.WorkerContext.needed_ahead", needs.__next__)
         parameters = simulated(job)
     assert torch.equal(stacked(replayed(run, job)), parameters)
@@ -198,7 +201,7 @@ def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
     )
     away = Faults(crashes=[CrashAt(worker=WORKERS, start=0.4, return_after=1.2)])
     with monkeypatch.context() as release:
-        release.setattr(WorkerContext, "estimates_tokens", estimates)
+        release.setattr(WorkerContext, "rules", Rules(estimates_tokens=estimates))
         parameters = simulated(job, away)
     if not estimates:
         for path in run.glob(f"*/{tape.TAPE}"):
@@ -207,6 +210,10 @@ def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
     outcomes = replayed(run, job)
     assert all(outcome.has_finished and outcome.differs_at is None for outcome in outcomes)
     assert torch.equal(stacked(outcomes), parameters)
+
+
+def test_every_rule_has_a_value_for_tapes_that_do_not_name_it() -> None:
+    assert rules_of({}).keys() == asdict(Rules()).keys()
 
 
 def test_a_replay_ends_after_any_round(run: Path) -> None:

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.ledger import own_bytes
+from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Members, Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
@@ -199,16 +200,12 @@ class Context(Outlet, Protocol):
         """Return whether averages go in segments, so that a broken link is noticed in the first."""
 
     @property
-    def bounds_predictions(self) -> bool:
-        """Return whether the JS distance is sampled, and may be unknown; not in older tapes."""
+    def rules(self) -> Rules:
+        """Return the rules of this release and runtime; in a replay, those of the taped run."""
 
     @property
     def takes_means_early(self) -> bool:
-        """Return whether an all-reduce adopts its first segments while it sends later ones.
-
-        That saves memory, and changes no result. But it is another order of events, so simulations
-        and replays of earlier releases' tapes do it only with long, encoded vectors.
-        """
+        """Return `rules.takes_means_early`, under its name of release 0.3.0."""
 
     def bytes_ahead(self) -> int:
         """Return how many bytes an average should have under way to keep its links full.

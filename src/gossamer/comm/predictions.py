@@ -45,7 +45,7 @@ async def group_js_distance(ctx: Context, round_: Round, group: Sequence[int]) -
     """
     if len(group) < 2:
         return 0.0
-    is_bounded = ctx.bounds_predictions
+    is_bounded = ctx.rules.bounds_predictions
     mine = await ctx.predict(POSITIONS_MAX if is_bounded else None)
     if bool(torch.isnan(mine).any()):  # infinitely unlikely classes are fine, NaN is divergence
         raise non_finite(ctx, "prediction")

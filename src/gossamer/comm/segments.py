@@ -118,7 +118,7 @@ class Pipeline:
         contributions have arrived that left after them, which costs no time.
         """
         is_costly = len(self) > SEGMENTS_MAX and self.segments[0].pieces
-        return self._ahead + 1 if is_costly or self._ctx.takes_means_early else len(self)
+        return self._ahead + 1 if is_costly or self._ctx.rules.takes_means_early else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:
         """Return the flight of segment `index`, after sending as many more as the lines need."""

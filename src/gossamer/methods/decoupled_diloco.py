@@ -271,7 +271,7 @@ class DecoupledDiLoCo(OuterMethod):
     async def run(self, ctx: Context, state: MethodState) -> None:
         ctx = with_letters(ctx)
         copy = None
-        if not ctx.answers_between_steps:
+        if not ctx.rules.answers_between_steps:
             copy = await ctx.compute(ctx.replica.parameters.clone)
         learner = _Learner(self, ctx, state_of(LearnerState, state), copy)
         kept = "lost"  # what becomes of tokens that no merge has had

@@ -179,17 +179,14 @@ class Player:
         self._store = store
         engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
         engine.step_offset = part.about.get("step_offset") or 0
-        engine.norms_by_blocks = part.about.get("norms_by_blocks", False)
+        engine.norms_by_blocks = part.rules.norms_by_blocks
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:
             self.replica.worker = self.peer_id
-            if not self.part.about.get("compares_buffers"):  # the releases sent all of them
+            if not part.rules.compares_buffers:
                 self.replica.buffer_sizes = None
         self._ctx = self._new_context(engine)
-        self._ctx.estimates_tokens = self.part.about.get("estimates_tokens", False)
-        self._ctx.answers_between_steps = self.part.about.get("answers_between_steps", False)
-        self._ctx.takes_means_early = self.part.about.get("takes_means_early", False)
-        self._ctx.bounds_predictions = self.part.about.get("bounds_predictions", False)
+        self._ctx.rules = part.rules
         self.state: MethodState | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -263,7 +260,7 @@ class Player:
     async def _start(self) -> None:
         """Load the state that the process started from, and start the method."""
         method = self._job.method
-        if not self.part.about.get("overlaps_slow_links"):
+        if not self.part.rules.overlaps_slow_links:
             method = with_blocking_links(method)
         state = await self._first_state()
         self.state = state

@@ -16,9 +16,11 @@ from pydantic import BaseModel, Field, ValidationError
 from gossamer import errors
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
+from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.membership.protocol import Counter, Index, Role
+from gossamer.migrations.tapes import rules_of
 from gossamer.runtime.interfaces import Key
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
@@ -113,6 +115,11 @@ class TapedPart:
     def is_syncer_on_host(self) -> bool:
         """Return whether it is a syncer on the CPU; those of earlier releases used the GPU."""
         return not self.is_worker and self.process["machine"].get("device") == "cpu"
+
+    @property
+    def rules(self) -> Rules:
+        """Return the rules that its process followed."""
+        return Rules(**rules_of(self.about))
 
     @property
     def computes_in_thread(self) -> bool:

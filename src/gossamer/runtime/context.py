@@ -32,6 +32,7 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
@@ -125,9 +126,8 @@ class WorkerContext(Outlet, Mail):
         patience: extends waits for slow peers; None in a replay, whose tape says how each wait
             ended.
         advice: warns of mistakes in a user's method; None for syncers and in a replay.
-        continues, estimates_tokens, answers_between_steps: see
-            `gossamer.comm.syncers.letters.LetterContext`.
-        takes_means_early, bounds_predictions: see `gossamer.comm.context.Context`.
+        continues: see `gossamer.comm.syncers.letters.LetterContext`.
+        rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         failure: why the method has called its result spoilt; None if it has not.
     """
@@ -136,10 +136,7 @@ class WorkerContext(Outlet, Mail):
     patience: Patience | None = None
     advice: MethodAdvice | None = None
     failure: str | None = None
-    estimates_tokens: bool = True
-    answers_between_steps: bool = False
-    takes_means_early: bool = False
-    bounds_predictions: bool = True
+    rules: Rules = Rules()
     needed_ahead: Callable[[], int] | None = None
     _guard: UpdateGuard | None = None
 
@@ -236,6 +233,10 @@ class WorkerContext(Outlet, Mail):
     def computes_in_thread(self) -> bool:
         """Return whether arithmetic runs in a thread, outside the event loop."""
         return self._in_thread is not None
+
+    @property
+    def takes_means_early(self) -> bool:
+        return self.rules.takes_means_early
 
     def connected(self) -> tuple[int, ...]:
         return self._recorded_peers("connected", self._connected())

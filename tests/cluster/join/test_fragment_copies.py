@@ -140,7 +140,7 @@ def test_a_learner_answers_with_whole_steps_and_their_counts(tmp_path: Path) -> 
         coordinator_and_syncers(tmp_path, method, workers=1, rounds=2) as address,
         gm.join(address, method=method, model=model) as run,
     ):
-        assert run._process._ctx.answers_between_steps
+        assert run._process._ctx.rules.answers_between_steps
         while not run.over:
             add_one(model)
             run.step(0.0, num_samples=3)
@@ -162,7 +162,7 @@ async def test_learners_that_answer_between_steps_are_replayed(
         workers = [WorkerProcess(job, link, worker=index, folder=folder) for index in range(2)]
         processes = [*workers, SyncerProcess(job, link, folder=folder)]
         await asyncio.gather(*(process.run() for process in processes))
-    assert all(worker._ctx.answers_between_steps for worker in workers)
+    assert all(worker._ctx.rules.answers_between_steps for worker in workers)
     for outcome in await asyncio.to_thread(Replay(read_tapes(folder), job).run):
         assert outcome.differs_at is None
         assert torch.equal(outcome.vectors[0], workers[outcome.worker]._replica.parameters)

@@ -13,6 +13,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext, suppress
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -39,6 +40,7 @@ from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
+from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.membership.protocol import Entry, Standing, Status, View
@@ -551,17 +553,8 @@ class Process(Participant):
             self._tape = Tape(self.root / TAPE, process, self._warn)
         ctx.recorder = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
-        ways = {
-            "beside": ctx.computes_in_thread,
-            "estimates_tokens": ctx.estimates_tokens,
-            "answers_between_steps": ctx.answers_between_steps,
-            "takes_means_early": ctx.takes_means_early,
-            "norms_by_blocks": Engine.norms_by_blocks,
-            "compares_buffers": True,
-            "bounds_predictions": ctx.bounds_predictions,
-            "overlaps_slow_links": not waits_for_slow_links(self.job.method),
-        }
-        return self._tape.part({**entry, **about, **ways})
+        rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
+        return self._tape.part({**entry, **about, **rules})
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):
@@ -749,7 +742,10 @@ class Process(Participant):
             in_thread=self._compute_in_thread if self._is_large else None,
             endpoint_copies=True,
         )
-        ctx.answers_between_steps = self._trainer.has_costly_copies
-        ctx.takes_means_early = True
+        ctx.rules = Rules(
+            answers_between_steps=self._trainer.has_costly_copies,
+            takes_means_early=True,
+            overlaps_slow_links=not waits_for_slow_links(job.method),
+        )
         ctx.needed_ahead = self._transport.bytes_ahead
         return ctx

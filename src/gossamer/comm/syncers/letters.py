@@ -138,21 +138,6 @@ class LetterContext(Context, Mail, Protocol):
         peer id, or another one has died, and what that one had sent or received may be lost.
         """
 
-    @property
-    def estimates_tokens(self) -> bool:
-        """Return whether a learner that receives no count of the run's tokens estimates it.
-
-        False only in the replay of a release that did not.
-        """
-
-    @property
-    def answers_between_steps(self) -> bool:
-        """Return whether a learner answers a pull only when its step has ended.
-
-        An answer during the step needs a copy of the parameters after each step, which is too slow
-        for a large model, and for a user's model whose values have to be fetched.
-        """
-
     def warn_once(self, topic: str, message: str) -> None:
         """Warn the user of a problem that does not end the run; once for each topic."""
 

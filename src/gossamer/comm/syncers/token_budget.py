@@ -60,13 +60,13 @@ class SharedRounds:
         self._update_schedule()
 
     def _note_total_received(self) -> None:
-        if self._ctx.estimates_tokens:
+        if self._ctx.rules.estimates_tokens:
             self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
 
     def _estimate(self) -> int:
         """Return the last total received; if it is old, plus an estimate of the tokens since."""
         ctx = self._ctx
-        if not ctx.estimates_tokens:
+        if not ctx.rules.estimates_tokens:
             return self.trained
         own, steps, own_then, steps_then, then_ms = self._told
         is_long = steps - steps_then >= _ROUNDS_WITHOUT_TOTAL * self._inner_steps

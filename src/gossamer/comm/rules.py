@@ -1,0 +1,35 @@
+"""The rules that differ between releases or runtimes, and that a replay takes from its tape."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rules:
+    """What decides a method's messages or bits, besides its settings; by default as simulated.
+
+    A new field needs its value in earlier releases, in `gossamer.migrations.tapes`.
+
+    Args:
+        estimates_tokens: a learner that receives no count of the run's tokens estimates it.
+        answers_between_steps: a learner answers a pull only when its step has ended. An answer
+            during the step needs a copy of the parameters after each step, which is too slow for a
+            large model, and for a user's model whose values have to be fetched.
+        takes_means_early: an all-reduce adopts its first segments while it sends later ones, which
+            saves memory and changes no result. If false, only with long, encoded vectors.
+        norms_by_blocks: long gradients are clipped by `norm_of`.
+        compares_buffers: large buffers are sent only if they differ between workers.
+        bounds_predictions: the JS distance of large predictions is sampled, and may be unknown.
+        overlaps_slow_links: GASLoC exchanges over a slow link during training.
+        pairs_in_one_phase: two workers average in one phase, where that gives the same bits.
+    """
+
+    estimates_tokens: bool = True
+    answers_between_steps: bool = False
+    takes_means_early: bool = False
+    norms_by_blocks: bool = True
+    compares_buffers: bool = True
+    bounds_predictions: bool = True
+    overlaps_slow_links: bool = True
+    pairs_in_one_phase: bool = True
