@@ -1,201 +1,190 @@
-"""A DiLoCo round between distant hosts, against what plain TCP connections carry in the same run.
+"""The rate of a round on emulated links, beside that of plain TCP connections and of PCCL.
 
-    python benchmarks/long_lines.py                  # 800 Mbit/s at 150 ms; 200 Mbit/s with loss
+    python benchmarks/long_lines.py fast lossy --pccl /path/to/venv/bin/python
+    python benchmarks/long_lines.py four slow relay --rounds 5
     python benchmarks/long_lines.py --line 100 80 0.001 --mtu 1500 --workers 3
-    python benchmarks/long_lines.py --line 100 0 0 --mtu 1500 --workers 4 --parameters 16000000
 
-Hosts are network namespaces, so it needs root. A line is its Mbit/s, its round trip in ms and the
-share of packets that it loses; one without a round trip is that of `shaped_links.py`. A round is
-the whole of `run.step()` in a user's loop, the outer step included. Its rate is what each worker
-has to send, over that time. The first round, in which the connections are found, is shown apart.
+Hosts are network namespaces, so it needs root. The links:
+
+    fast         800 Mbit/s, a round trip of 150 ms; 200 MB
+    lossy        200 Mbit/s, 100 ms, 0.2 % of the packets lost; 50 MB
+    four         four hosts, 100 Mbit/s, packets of 1,500 bytes; 64 MB
+    slow         2 Mbit/s; 1.2 MB
+    relay        two hosts that accept no connection, 100 Mbit/s and 40 ms from the relay; 32 MB
+
+A round's time is the slowest worker's `run.step()`, with TLS and the outer step. Its rate is what
+each worker has to send in fp32, over that time. All systems on all links take turns, one at a time,
+and each is idle for at least --pause seconds before its turn, as in training. The first round, in
+which connections are opened, is shown apart. The systems:
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import socket
 import statistics
-import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import Any
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass, replace
 
-import torch
+from contender_worker import Setup
+from contenders import NAMES, Contender, Figures, Host, named
 
-import gossamer as gm
-from gossamer.cluster.net.certs import issue
-from gossamer.testing.namespaces import Hosts, distant_hosts, missing, shaped_hosts
+from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, distant_hosts, missing, shaped_hosts
 
-LINES = [(800.0, 150.0, 0.0), (200.0, 100.0, 0.002)]
-LINE_S = 2.0  # that the model takes at the line's rate, unless its size is given
-PLAIN_PORT, COORDINATOR_PORT, WORKER_PORT = 7100, 7000, 7001
-PLAIN_EXCHANGES = 4
+MODEL_S = 2.0  # that the model takes at the link's rate, unless its size is given
 ETHERNET_BYTES, TCP_IP_BYTES = 14, 52  # the headers of a packet
+YARDSTICK = "plain:8"
+PEERS = (YARDSTICK, "pccl:16", "gossip")
+OWN_INTERPRETERS = ("pccl", "before")
 
 
-def plain_end(host: int, address: str, connections: int, num_bytes: int) -> list[float]:
-    """Exchange `num_bytes` each way, evenly over plain connections; return each time's seconds."""
-    where = (address, PLAIN_PORT + connections)
-    if host == 0:
-        with socket.create_server(where) as server:
-            ends = [server.accept()[0] for _ in range(connections)]
-    else:
-        ends = [dialled(where) for _ in range(connections)]
-    share = bytes(num_bytes // connections)
+@dataclass(frozen=True)
+class Link:
+    """Hosts with equal links, and the size of the model that they train."""
 
-    def receive(end: socket.socket) -> None:
-        buffer = bytearray(1 << 20)
-        missing_bytes = len(share)
-        while missing_bytes:
-            count = end.recv_into(buffer, min(missing_bytes, len(buffer)))
-            if count == 0:
-                raise ConnectionError("the other end has left")
-            missing_bytes -= count
+    mbit: float
+    round_trip_ms: float = 0.0
+    loss: float = 0.0
+    mtu: int = 9000
+    workers: int = 2
+    parameters: int | None = None
+    is_relayed: bool = False
 
-    seconds = []
-    with ThreadPoolExecutor(2 * connections) as threads:
-        for _ in range(PLAIN_EXCHANGES):
-            started = time.perf_counter()
-            sending = [threads.submit(end.sendall, share) for end in ends]
-            for work in [*sending, *(threads.submit(receive, end) for end in ends)]:
-                work.result()
-            seconds.append(time.perf_counter() - started)
-    return seconds
+    def __str__(self) -> str:
+        return (
+            f"{self.workers} {'relayed ' * self.is_relayed}hosts, {self.mbit:g} Mbit/s, "
+            f"{self.round_trip_ms:g} ms, loss {self.loss:g}, packets of {self.mtu} bytes, "
+            f"a model of {self.setup.parameters * 4e-6:g} MB"
+        )
 
+    @property
+    def setup(self) -> Setup:
+        """Return the setup of the system "gossamer"."""
+        parameters = self.parameters or round(MODEL_S * self.mbit * 1e6 / 32)
+        return Setup("gossamer", parameters, self.workers, has_tls=True)
 
-def dialled(where: tuple[str, int]) -> socket.socket:
-    while True:
-        try:
-            return socket.create_connection(where)
-        except ConnectionRefusedError:
-            time.sleep(0.1)
+    @property
+    def systems(self) -> tuple[str, ...]:
+        """Return the systems that are compared unless others are named."""
+        has_peers = self.workers == 2 and self.round_trip_ms and not self.is_relayed
+        return (*(PEERS if has_peers else ()), "gossamer", "before")
 
+    @property
+    def payload_mbit(self) -> float:
+        """Return the rate that headers leave each worker; a relay's link carries all of them."""
+        shares = self.workers if self.is_relayed else 1
+        return self.mbit / shares * (self.mtu - TCP_IP_BYTES) / (self.mtu + ETHERNET_BYTES)
 
-def worker_end(
-    host: int, *, address: str, coordinator: str, certs: str, parameters: int, pause_s: float
-) -> list[float]:
-    """Take part in a run whose inner steps are one update; return each round's seconds."""
-    torch.set_num_threads(1)
-    model = torch.nn.ParameterList([torch.zeros(parameters)])
-    model[0].grad = torch.randn(parameters)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    seconds = []
-    with gm.join(
-        coordinator,
-        method=gm.DiLoCo(inner_steps=1),
-        model=model,
-        optimizer=optimizer,
-        worker=host,
-        certificates=certs,
-        listen=f"{address}:{WORKER_PORT}",
-    ) as run:
-        while not run.over:
-            time.sleep(pause_s)
-            optimizer.step()
-            started = time.perf_counter()
-            run.step()
-            seconds.append(time.perf_counter() - started)
-    return seconds
+    def hosts(self) -> AbstractContextManager[Hosts]:
+        """Return the hosts, for a `with` statement."""
+        if not self.round_trip_ms and not self.loss:
+            return shaped_hosts(self.workers, mbit=self.mbit, mtu=self.mtu)
+        round_trip_s = self.round_trip_ms / 1e3
+        return distant_hosts(
+            self.workers, mbit=self.mbit, round_trip_s=round_trip_s, loss=self.loss, mtu=self.mtu
+        )
 
 
-@contextmanager
-def running(command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+LINKS = {
+    "fast": Link(800, 150),
+    "lossy": Link(200, 100, loss=0.002),
+    "four": Link(100, mtu=1500, workers=4, parameters=16_000_000),
+    "slow": Link(2, parameters=300_000),
+    "relay": Link(100, 40, parameters=8_000_000, is_relayed=True),
+}
 
 
-def timed(hosts: Hosts, role: str, options: list[dict[str, Any]]) -> list[float]:
-    """Run `role` on a host for each of `options`; return the hosts' mean seconds, time by time."""
+def start(stack: ExitStack, link: Link, arguments: argparse.Namespace) -> dict[str, Contender]:
+    """Make a link's hosts, and start all systems on them."""
+    pythons = {system: getattr(arguments, system) for system in OWN_INTERPRETERS}
+    names = arguments.systems or [s for s in link.systems if pythons.get(s.partition(":")[0], True)]
+    setups = {name: named(name, link.setup, pythons) for name in names}
+    for name, (setup, _) in setups.items():
+        if setup.system == "torchft" or (link.is_relayed and setup.system != "gossamer"):
+            sys.exit(f"this benchmark cannot run {name} between {link}")
+    hosts = stack.enter_context(link.hosts())
+    own = [Host(hosts.address(index), hosts.inside(index)) for index in range(link.workers)]
+    server = own[0]
+    if link.is_relayed:  # nobody can dial workers that listen on loopback
+        own, server = [Host(inside=host.inside) for host in own], Host(HUB_ADDRESS, hosts.hub)
+    return {name: Contender(stack, *setup, own, server) for name, setup in setups.items()}
+
+
+def show(link: Link, rounds: dict[str, list[Figures]]) -> None:
+    """Print the median rate of each system on a link."""
+    megabits = link.setup.sent_bytes * 8 / 1e6
+    rates = {
+        name: megabits / statistics.median(row["pause_s"] for row in rows[1:])
+        for name, rows in rounds.items()
+    }
+    print(f"{link}:")
+    for name, (first, *rows) in rounds.items():
+        shares = f"{rates[name] / link.payload_mbit:6.1%} of what headers leave"
+        if YARDSTICK in rates:
+            shares += f", {rates[name] / rates[YARDSTICK]:4.0%} of {YARDSTICK}"
+        seconds = ", ".join(f"{row['pause_s']:.2f}" for row in rows)
+        cpu_s, idle_s = (statistics.median(row[key] for row in rows) for key in ("cpu_s", "idle_s"))
+        print(
+            f"  {name:10}{rates[name]:7.4g} Mbit/s, {shares}; {seconds} s "
+            f"(first {first['pause_s']:.2f}), CPU {cpu_s:.2f} s, after {idle_s:.0f} s idle"
+        )
+
+
+def measure(links: list[Link], arguments: argparse.Namespace) -> None:
+    """Let the systems on all links take turns, and print their figures."""
     with ExitStack() as stack:
-        ends = []
-        for host, own in enumerate(options):
-            call = json.dumps([role, {"host": host, **own}])
-            command = [*hosts.inside(host), sys.executable, __file__, "--end", call]
-            ends.append(stack.enter_context(running(command)))
-        times = [json.loads(end.communicate()[0].splitlines()[-1]) for end in ends]
-    return [statistics.mean(each) for each in zip(*times, strict=True)]
-
-
-def rounds(hosts: Hosts, arguments: argparse.Namespace, parameters: int) -> list[float]:
-    """Return the seconds of a run's rounds but the last, which also ends the run."""
-    coordinator = f"{hosts.address(0)}:{COORDINATOR_PORT}"
-    with tempfile.TemporaryDirectory() as folder:
-        certs = str(Path(folder) / "certs")
-        issue(Path(certs), arguments.workers)
-        command = [*hosts.inside(0), sys.executable, "-m", "gossamer", "coordinator"]
-        command += ["--method", "diloco:inner_steps=1", "--workers", str(arguments.workers)]
-        command += ["--rounds", str(arguments.rounds + 2), "--listen", coordinator]
-        command += ["--certs", certs, "--store", str(Path(folder) / "run.sqlite")]
-        run = {"coordinator": coordinator, "certs": certs, "parameters": parameters}
-        options = [
-            {**run, "address": hosts.address(host), "pause_s": arguments.pause}
-            for host in range(arguments.workers)
-        ]
-        with running(command):
-            return timed(hosts, "worker", options)[:-1]
-
-
-def measure(arguments: argparse.Namespace, mbit: float, round_trip_ms: float, loss: float) -> None:
-    """Measure one line, and print its figures."""
-    workers, mtu = arguments.workers, arguments.mtu
-    parameters = arguments.parameters or round(LINE_S * mbit * 1e6 / 32)
-    sent_bytes = 4 * parameters * 2 * (workers - 1) // workers
-    megabits = sent_bytes * 8 / 1e6
-    if round_trip_ms or loss:
-        round_trip_s = round_trip_ms / 1e3
-        line = distant_hosts(workers, mbit=mbit, round_trip_s=round_trip_s, loss=loss, mtu=mtu)
-    else:
-        line = shaped_hosts(workers, mbit=mbit, mtu=mtu)
-    print(f"{mbit:g} Mbit/s, {round_trip_ms:g} ms, loss {loss:g}, packets of {mtu} bytes:")
-    plain = {}
-    with line as hosts:
-        for count in arguments.plain:
-            options = {"address": hosts.address(0), "connections": count, "num_bytes": sent_bytes}
-            plain[count] = megabits / statistics.median(timed(hosts, "plain", [options] * 2)[1:])
-            print(f"  {count} plain: {plain[count]:.0f} Mbit/s", flush=True)
-        first_s, *seconds = rounds(hosts, arguments, parameters)
-    rate = megabits / statistics.median(seconds)
-    left = mbit * (mtu - TCP_IP_BYTES) / (mtu + ETHERNET_BYTES)
-    shares = [f"{rate / each:.1%} of {count} plain" for count, each in plain.items()][-1:]
-    shares.append(f"{rate / left:.1%} of what headers leave")
-    print(f"  a round of {workers} workers: {rate:.0f} Mbit/s, {', '.join(shares)}")
-    later = ", ".join(f"{each:.2f}" for each in seconds)
-    print(f"  rounds took {later} s, the first {first_s:.2f} s; load {os.getloadavg()[0]:.1f}")
+        started = {link: start(stack, link, arguments) for link in dict.fromkeys(links)}
+        rounds: dict[Contender, list[Figures]] = {
+            contender: [] for systems in started.values() for contender in systems.values()
+        }
+        for contender in rounds:
+            contender.wait_until_ready()
+        for index in range(1 + arguments.rounds):
+            for contender, rows in rounds.items():
+                rows.append(contender.round(arguments.pause if index else 0.0))
+            seconds = ", ".join(f"{rows[-1]['pause_s']:.2f}" for rows in rounds.values())
+            print(f"round {index}: {seconds} s; load {os.getloadavg()[0]:.1f}", file=sys.stderr)
+    for link, systems in started.items():
+        show(link, {name: rounds[contender] for name, contender in systems.items()})
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        description=__doc__ + NAMES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--end", help=argparse.SUPPRESS)
+    parser.add_argument("links", nargs="*", metavar="LINK", help="default: fast lossy")
     parser.add_argument(
-        "--line", nargs=3, type=float, action="append", metavar=("MBIT", "MS", "LOSS")
+        "--line",
+        nargs=3,
+        type=float,
+        action="append",
+        default=[],
+        metavar=("MBIT", "MS", "LOSS"),
+        help=f"another link, with a model that takes {MODEL_S:g} s at its rate",
     )
-    parser.add_argument("--mtu", type=int, default=9000, help="bytes of the largest packet")
-    parser.add_argument("--workers", type=int, default=2)
-    parser.add_argument("--parameters", type=int, help=f"default: {LINE_S:g} s of the line")
-    parser.add_argument("--rounds", type=int, default=5, help="that count")
-    parser.add_argument("--pause", type=float, default=0.0, help="seconds between rounds")
-    parser.add_argument("--plain", type=int, nargs="*", default=[1, 8], help="connections")
+    parser.add_argument("--mtu", type=int, help="bytes of the largest packet; default: 9000")
+    parser.add_argument("--workers", type=int)
+    parser.add_argument("--parameters", type=int)
+    parser.add_argument("--rounds", type=int, default=3, help="that count")
+    parser.add_argument("--pause", type=float, default=35.0, help="seconds between rounds")
+    parser.add_argument(
+        "--systems", nargs="+", help=f"default: gossamer, and for a distant pair {' '.join(PEERS)}"
+    )
+    for system in OWN_INTERPRETERS:
+        parser.add_argument(f"--{system}", metavar="PYTHON", help="that system's interpreter")
     arguments = parser.parse_args()
-    if arguments.end:
-        role, options = json.loads(arguments.end)
-        print(json.dumps(plain_end(**options) if role == "plain" else worker_end(**options)))
-    elif (reason := missing()) is not None:
+    if unknown := [name for name in arguments.links if name not in LINKS]:
+        parser.error(f"no link {unknown[0]!r}; there are {', '.join(LINKS)}")
+    if arguments.rounds < 1:
+        parser.error("--rounds is at least 1")
+    if (reason := missing()) is not None:
         sys.exit(f"skipped: {reason}")
-    else:
-        for line in arguments.line or LINES:
-            measure(arguments, *line)
+    links = [*(LINKS[name] for name in arguments.links), *(Link(*line) for line in arguments.line)]
+    given = {name: getattr(arguments, name) for name in ("mtu", "workers", "parameters")}
+    changes = {name: value for name, value in given.items() if value is not None}
+    chosen = links or [LINKS["fast"], LINKS["lossy"]]
+    measure([replace(link, **changes) for link in chosen], arguments)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from long_lines import COORDINATOR_PORT, running, timed
+from contender_worker import Setup
+from contenders import Contender, Host
 
 from gossamer.cluster.net.certs import issue
 from gossamer.testing.namespaces import Hosts, distant_hosts, missing
@@ -50,7 +51,7 @@ FIREWALL = """table inet site {
 
 @dataclass(frozen=True)
 class Case:
-    """Hosts and their lines.
+    """Hosts and their links.
 
     Args:
         parameters: of the model, whose exchange takes several times as long as the inner step.
@@ -89,7 +90,8 @@ def probe(hosts: Hosts, case: Case, folder: Path) -> Path:
             command += ["--listen", f"{hosts.address(host)}:{PROBE_PORT}"]
             command += ["--out", str(folder / f"links-{host}.toml"), "--index", str(host)]
             command += ["--join", leader] if host else ["--workers", str(case.num_hosts)]
-            probes.append(stack.enter_context(running(command)))
+            probes.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
+            stack.callback(probes[-1].kill)
         tables = [process.communicate()[0].decode() for process in probes]
     if any(process.returncode for process in probes):
         sys.exit("the probe has failed")
@@ -110,29 +112,15 @@ def predicted_s(case: Case, links: Path) -> float:
     return float(row["round_s"])
 
 
-def measured_s(hosts: Hosts, case: Case, folder: Path, num_rounds: int) -> list[float]:
-    """Return the seconds of real rounds, without the first and the one that ends the run."""
-    certs = folder / "certs"
-    issue(certs, len(case.sites))
-    coordinator = f"{hosts.address(0)}:{COORDINATOR_PORT}"
-    command = [*hosts.inside(0), *GOSSAMER, "coordinator", "--method", "diloco:inner_steps=1"]
-    command += ["--workers", str(len(case.sites)), "--rounds", str(num_rounds + 2)]
-    command += ["--listen", coordinator, "--certs", str(certs), "--store", str(folder / "store")]
-    run = {"coordinator": coordinator, "certs": str(certs), "parameters": case.parameters}
-    options = [{**run, "address": hosts.address(site), "pause_s": STEP_S} for site in case.sites]
-    with running(command):
-        seconds = timed(Sites(hosts.prefix, case.sites), "worker", options)
-    return [STEP_S + each for each in seconds[1:-1]]
-
-
-@dataclass(frozen=True)
-class Sites(Hosts):
-    """Some of the hosts, numbered as the workers of a run."""
-
-    hosts: tuple[int, ...]
-
-    def name(self, host: int) -> str:
-        return super().name(self.hosts[host])
+def measured_s(hosts: Hosts, case: Case, num_rounds: int) -> list[float]:
+    """Return the seconds of real rounds, without the first."""
+    server, *sites = (Host(hosts.address(host), hosts.inside(host)) for host in (0, *case.sites))
+    setup = Setup("gossamer", case.parameters, len(sites), has_tls=True)
+    with ExitStack() as stack:
+        run = Contender(stack, setup, hosts=sites, server=server)
+        run.wait_until_ready()
+        run.round()
+        return [STEP_S + run.round(STEP_S)["pause_s"] for _ in range(num_rounds)]
 
 
 def error_of(name: str, num_rounds: int) -> float:
@@ -147,7 +135,7 @@ def error_of(name: str, num_rounds: int) -> float:
                 [*hosts.inside(host), "nft", "-f", "-"], input=FIREWALL, text=True, check=True
             )
         predicted = predicted_s(case, probe(hosts, case, Path(folder)))
-        seconds = measured_s(hosts, case, Path(folder), num_rounds)
+        seconds = measured_s(hosts, case, num_rounds)
     measured = statistics.median(seconds)
     error = predicted / measured - 1
     print(f"{name}: predicted {predicted:.2f} s, measured {measured:.2f} s: {error:+.0%}")

@@ -4,11 +4,10 @@ Four hosts (network namespaces, so as root) on 100 Mbit/s links train a model wh
 so that an all-reduce takes 1.78 times as long as a round's training, as in Factored Gossip DiLoCo.
 
     python benchmarks/shaped_links.py utilisation  # compared with the simulator
-    python benchmarks/shaped_links.py exchange     # a pair's exchange, percent of the line rate
     python benchmarks/shaped_links.py overlap      # inner steps beside Mix1 and alone
     python benchmarks/shaped_links.py cut          # one link out for a while
 
-In `utilisation` and `cut` the workers know their line's rate, as with `--rate` of a worker, so that
+In `utilisation` and `cut` the workers know their link's rate, as with `--rate` of a worker, so that
 each serves its peers evenly and TCP has nothing to put right; `--rate 0` does not tell them.
 """
 
@@ -240,7 +239,7 @@ def utilisation(arguments: argparse.Namespace) -> dict[str, Any]:
         print(
             f"{method:16s} measured {measured:.1%}  predicted {predicted:.1%}, by `gossamer plan` "
             f"{rows[method]['planned']:.1%}; {as_sent:.1%} where "
-            f"{1 - payload / on_the_wire:.1%} of the line are headers and packets sent again",
+            f"{1 - payload / on_the_wire:.1%} of the link are headers and packets sent again",
             flush=True,
         )
     return rows
@@ -287,7 +286,7 @@ def overlap(arguments: argparse.Namespace) -> dict[str, Any]:
     covered = sum(pair["covered"] for pair in pairs)
     median = ratios[len(ratios) // 2]
     print(f"{arguments.steps} inner steps beside Mix1 take {median:.3f} times as long as alone "
-          f"(median of {len(ratios)} pairs, {ratios[0]:.3f} to {ratios[-1]:.3f}; the line was busy "
+          f"(median of {len(ratios)} pairs, {ratios[0]:.3f} to {ratios[-1]:.3f}; the link was busy "
           f"to their end in {covered})")  # fmt: skip
     return {"median": median, "ratios": ratios, "covered": covered}
 
@@ -296,7 +295,6 @@ async def connected(options: dict[str, Any], peer: int) -> GrpcTransport:
     """A transport that has met its peer."""
     transport = GrpcTransport(
         options["worker"], "0" * 32, listen=f"{options['address']}:{PORT}",
-        delay_s=options["delay_s"],
         credentials=Credentials.load(options["certs"], worker_name(options["worker"])),
     )  # fmt: skip
     await transport.start()
@@ -314,40 +312,12 @@ def pair_of_ends(hosts: Hosts, role: str, options: dict[str, Any]) -> list[bytes
         issue(certs, 2, hosts=[hosts.address(0), hosts.address(1)])
         ends = [
             start(role, hosts.inside(w), {
-                "delay_s": 0.0, **options, "worker": w, "address": hosts.address(w),
+                **options, "worker": w, "address": hosts.address(w),
                 "peer": hosts.address(1 - w), "certs": str(certs),
             })
             for w in range(2)
         ]  # fmt: skip
         return [process.communicate()[0] for process in ends]
-
-
-async def exchange_end(options: dict[str, Any]) -> None:
-    """One side of a pair that exchanges a payload, again and again."""
-    peer = 1 - options["worker"]
-    transport = await connected(options, peer)
-    payload = torch.randn(options["parameters"])
-    for index in range(options["rounds"]):
-        started = time.perf_counter()
-        tag = Tag("mix2", 0, step=index)
-        sending = transport.send(peer, tag, payload)
-        await transport.recv(peer, tag, 60.0)
-        await sending.delivered()
-        tell("exchanged", {"seconds": time.perf_counter() - started})
-    await transport.close(2.0)
-
-
-def exchange(arguments: argparse.Namespace) -> dict[str, Any]:
-    ideal = arguments.parameters * 32 / (arguments.mbit * 1e6)
-    options = {"parameters": arguments.parameters, "rounds": 5, "delay_s": arguments.delay}
-    with shaped_hosts(2, mbit=arguments.mbit, mtu=arguments.mtu) as hosts:
-        outputs = pair_of_ends(hosts, "exchange-end", options)
-    seconds = [json.loads(line)["seconds"] for out in outputs for line in out.splitlines()]
-    median = sorted(seconds)[len(seconds) // 2]
-    share = ideal / median
-    print(f"exchange of {arguments.parameters * 4e-6:.1f} MB both ways: {median:.2f} s, ideal "
-          f"{ideal:.2f} s, {share:.1%} of the line rate")  # fmt: skip
-    return {"seconds": median, "ideal_s": ideal, "share_of_line_rate": share}
 
 
 def cut(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -384,8 +354,6 @@ def main() -> None:
         worker_main(options)
     elif arguments.what == "coordinator":
         asyncio.run(coordinator_main(options))
-    elif arguments.what == "exchange-end":
-        asyncio.run(exchange_end(options))
     elif arguments.what == "overlap-end":
         torch.set_num_threads(1)
         asyncio.run(overlap_end(options))
@@ -393,9 +361,9 @@ def main() -> None:
         reason = missing()
         if reason is not None:
             sys.exit(f"skipped: {reason}")
-        programs = {
-            "utilisation": utilisation, "exchange": exchange, "overlap": overlap, "cut": cut,
-        }  # fmt: skip
+        programs = {"utilisation": utilisation, "overlap": overlap, "cut": cut}
+        if arguments.what not in programs:
+            parser.error(f"no benchmark {arguments.what!r}; there are {', '.join(programs)}")
         result = programs[arguments.what](arguments)
         if arguments.json:
             print(json.dumps(result))
