@@ -22,7 +22,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from harnesses.damage import DAMAGES, damaging
 
-RESULTS, VOTES = 1, 2  # phases of an all-reduce
+CONTRIBUTIONS, RESULTS, VOTES = 0, 1, 2  # phases of an all-reduce
 Spoil = Callable[[int, Tag], float]  # receiver, tag: what is added to the payload
 
 
@@ -92,7 +92,8 @@ def test_who_differs_again_and_again_is_named_and_left_out(
 def test_of_two_workers_that_never_agree_one_goes_on_and_both_are_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    make_faulty(monkeypatch, 1, RESULTS, lambda dst, tag: 1e-3)
+    for phase in (CONTRIBUTIONS, RESULTS):
+        make_faulty(monkeypatch, 1, phase, lambda dst, tag: 1e-3)
     outcome = run_workers(2, average)
     assert list(outcome.results) == [0]
     assert "those that differ are: 0, 1." in outcome.lost[0]["reason"]

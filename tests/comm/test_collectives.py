@@ -165,6 +165,8 @@ def test_bytes_are_those_of_a_ring(num_workers: int, size: int) -> None:
     ledger = run_workers(num_workers, work).ledger
     pairs = num_workers * (num_workers - 1)
     levels = min(SEGMENTS_MAX, SEGMENT_MESSAGES_MAX // num_workers, size // SEGMENT_VALUES_MIN) or 1
+    if num_workers == 2:  # a pair does not cut so short a vector
+        levels = 1
     reports = levels * pairs * num_workers
     share = 2 * (num_workers - 1) / num_workers * size * 4
     for kind, control, pieces in (("all", pairs, levels), ("survivors", reports, levels)):

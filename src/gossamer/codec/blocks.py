@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 
@@ -33,7 +33,8 @@ from gossamer.utils.host_memory import returned_memory
 from gossamer.utils.tensors import as_one_call
 
 _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
-_PIECE = 1 << 17  # values: large enough to hide the cost of a call, small enough for the L2 cache
+# Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
+_PIECE = 7 << 15
 
 
 class _Scratch:
@@ -109,28 +110,41 @@ class BlockCodec:
         """See `Codec`."""
         values = values.detach()
         check_flat(values, self)
-        numel = values.numel()
-        size = self.num_bytes(numel)
-        payload = (
-            returned_memory(size) if values.is_cpu else values.new_empty(size, dtype=torch.uint8)
-        )
-        if values.is_meta or numel == 0:
-            return payload
-        stored, packed = self._sections(payload, numel)
-        largest = values.new_empty((-(-numel // self.block), 1), dtype=torch.float32)
-        scratch = cache(partial(_Scratch, values.device))
-        for piece, of_piece, _ in self._pieces(values, largest, packed):
-            rows = self._rows(piece)
-            magnitudes = torch.abs(rows, out=scratch(rows.shape).floats)
-            torch.amax(magnitudes, dim=1, keepdim=True, out=of_piece)
-        if not float(largest.max()) < LARGEST:  # NaN where one is
-            check_encodable(values, self, LARGEST)
-        scales = self.scales_of(largest)
-        stored.view(self.scale_dtype).copy_(scales.view(-1))
-        for piece, divisors, codes in self._pieces(values, self.divisors_of(scales), packed):
-            rows = self._rows(piece)
-            self._write_codes(rows, divisors, scratch(rows.shape), codes)
+        payload = self.new_payload(values)
+        if not values.is_meta and values.numel():
+            for _ in self.encode_pieces(self.pieces_of(values), values, payload):
+                pass
         return payload
+
+    def new_payload(self, values: Tensor) -> Tensor:
+        """Return memory for the payload of `values`."""
+        size = self.num_bytes(values.numel())
+        return returned_memory(size) if values.is_cpu else values.new_empty(size, dtype=torch.uint8)
+
+    def encode_pieces(
+        self, pieces: Iterable[Tensor], like: Tensor, payload: Tensor, *, rounds: bool = False
+    ) -> Iterator[Tensor]:
+        """Write each piece of a vector to its payload, and yield it. Raises as `encode` does.
+
+        Args:
+            pieces: cut as `pieces_of(like)`; each may be computed when it is asked for.
+            rounds: overwrite each with the values that it decodes to.
+        """
+        stored, packed = self._sections(payload, like.numel())
+        places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed)
+        scratch_for = cache(partial(_Scratch, like.device))
+        for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
+            rows = self._rows(piece)
+            scratch = scratch_for(rows.shape)
+            largest = torch.abs(rows, out=scratch.floats).amax(dim=1, keepdim=True)
+            if not float(largest.max()) < LARGEST:  # NaN where one is
+                check_encodable(piece, self, LARGEST)
+            scales = self.scales_of(largest)
+            stored_scales.copy_(scales)
+            self._write_codes(rows, self.divisors_of(scales), scratch, codes)
+            if rounds:
+                self._read_codes(codes, scales, scratch, piece)
+            yield piece
 
     def _write_codes(self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor) -> None:
         """Write the packed codes of `rows` to `out`, without those of a last row's padding."""
@@ -140,26 +154,39 @@ class BlockCodec:
     @as_one_call
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`."""
-        numel = out.numel()
-        check_payload(payload, numel, self)
-        if out.is_meta or numel == 0:
-            return
-        stored, packed = self._sections(payload, numel)
+        check_payload(payload, out.numel(), self)
+        if not out.is_meta and out.numel():
+            for _ in self.decode_pieces(payload, out, writes=True):
+                pass
+
+    def decode_pieces(self, payload: Tensor, like: Tensor, *, writes: bool) -> Iterator[Tensor]:
+        """Yield the values of a payload of the right size, cut as `pieces_of(like)`.
+
+        Args:
+            writes: they are written to `like`; else each piece is valid until the next.
+        """
+        stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
+        scratch_for, room_for = cache(partial(_Scratch, like.device)), cache(like.new_empty)
+        for piece, scales, codes in self._pieces(like, all_scales, packed):
+            out = piece if writes else room_for(piece.numel())
+            self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out)
+            yield out
+
+    def _read_codes(self, codes: Tensor, scales: Tensor, scratch: _Scratch, out: Tensor) -> None:
+        """Write the values of packed codes with `scales` [blocks, 1] to `out`."""
+        size = out.numel()
         is_direct = out.dtype is torch.float32 and out.is_contiguous()
-        scratch = cache(partial(_Scratch, out.device))
-        for piece, scales, codes in self._pieces(out, all_scales, packed):
-            size = piece.numel()
-            decoded = piece if is_direct else piece.new_empty(size, dtype=torch.float32)
-            levels = self._levels_of(codes, scratch((scales.numel(), self.block)))
-            num_whole, rest = divmod(size, self.block)
-            if rest:
-                decoded.copy_(levels[:size])[-rest:].mul_(scales[-1])
-                decoded[:-rest].view(num_whole, self.block).mul_(scales[:-1])
-            else:
-                decoded.copy_(levels).view(num_whole, self.block).mul_(scales)
-            if not is_direct:
-                piece.copy_(decoded)
+        decoded = out if is_direct else out.new_empty(size, dtype=torch.float32)
+        levels = self._levels_of(codes, scratch)
+        num_whole, rest = divmod(size, self.block)
+        if rest:
+            decoded.copy_(levels[:size])[-rest:].mul_(scales[-1])
+            decoded[:-rest].view(num_whole, self.block).mul_(scales[:-1])
+        else:
+            decoded.copy_(levels).view(num_whole, self.block).mul_(scales)
+        if not is_direct:
+            out.copy_(decoded)
 
     def largest_decoded(self, payload: Tensor, numel: int) -> float:
         """See `Codec`."""
@@ -176,21 +203,32 @@ class BlockCodec:
         split = -(-numel // self.block) * self.scale_dtype.itemsize
         return payload[:split], payload[split:]
 
-    def _pieces(
-        self, values: Tensor, scales: Tensor, codes: Tensor
-    ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """Yield views of a vector, its scales and its packed codes, cut between blocks.
+    def _cuts(self, values: Tensor) -> list[int]:
+        """Return the blocks at which a vector is cut into pieces.
 
         Other devices than the CPU get all at once: there each operation is a kernel launch.
         """
         if values.numel() <= _PIECE or values.device.type != "cpu":
-            yield values, scales, codes
-            return
+            return []
         step = max(1, _PIECE // self.block)
         num_whole = values.numel() // self.block  # a shorter block is padded, in a piece of its own
-        cuts = sorted({*range(step, num_whole, step), num_whole} - {0, scales.numel()})
+        ends = {0, -(-values.numel() // self.block)}
+        return sorted({*range(step, num_whole, step), num_whole} - ends)
+
+    def pieces_of(self, values: Tensor) -> tuple[Tensor, ...]:
+        """Return the views of a vector that are encoded and decoded one after the other."""
+        cuts = self._cuts(values)
+        return values.tensor_split([cut * self.block for cut in cuts]) if cuts else (values,)
+
+    def _pieces(
+        self, values: Tensor, scales: Tensor, codes: Tensor
+    ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        """Yield matching views of a vector, its scales and its packed codes."""
+        if not (cuts := self._cuts(values)):
+            yield values, scales, codes
+            return
         parts = (
-            values.tensor_split([cut * self.block for cut in cuts]),
+            self.pieces_of(values),
             scales.tensor_split(cuts),
             codes.tensor_split([cut * self.block * self.bits // 8 for cut in cuts]),
         )

@@ -39,8 +39,31 @@ def checksum(values: Tensor) -> int:
     return _sum_of_words(values)
 
 
+class Digest:
+    """The `checksum` of a vector, taken block by block while each is still in the cache.
+
+    Attributes:
+        is_finite: false if `checks_finite`, and a value is not.
+    """
+
+    def __init__(self, values: Tensor, *, checks_finite: bool) -> None:
+        self._numel = values.numel()
+        self._checks_finite = checks_finite
+        self.checksum = 0
+        self.is_finite = True
+
+    def add(self, block: Tensor) -> None:
+        """Add the whole vector, or a block that begins at a multiple of 8 bytes."""
+        if self._checks_finite and not is_finite(block):
+            self.is_finite = False
+        added = checksum(block) if block.numel() == self._numel else _sum_of_words(block)
+        self.checksum = (self.checksum + added) % 2**64
+
+
 def _sum_of_words(values: Tensor, offset: int = 0) -> int:
     """Return what `values` add to the checksum of a vector in which they begin at this byte."""
+    if values.is_cpu and values.dtype in _PLAIN_TYPES and offset % 8 == values.nbytes % 8 == 0:
+        return int(np.add.reduce(values.numpy(force=True).ravel().view(np.uint64)))
     raw = raw_bytes(values)
     start = min(-offset % 8, raw.numel())
     stop = raw.numel() - (raw.numel() - start) % 8

@@ -15,20 +15,23 @@ other codecs lose little, and a residual takes another vector of memory.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from gossamer.codec import PLAIN, codec_of, decode_into, encoded
 from gossamer.codec.base import as_bytes, from_bytes
-from gossamer.comm.checks import checked
+from gossamer.codec.blocks import BlockCodec
+from gossamer.comm.checks import Digest, check_alike, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.sharding import gathered
-from gossamer.training.layout import new_like
+from gossamer.training.layout import blocks_of, has_blocks, new_like
+from gossamer.utils.tensors import as_one_call
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
 _UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged
@@ -188,6 +191,38 @@ class EncodedVector:
             for start, end in spans
         ]
 
+    @property
+    def goes_by_blocks(self) -> bool:
+        """Return whether each block is decoded, averaged, encoded and digested in the cache."""
+        return has_blocks(self.values) and (not self.pieces or self._block_codec is not None)
+
+    @property
+    def _block_codec(self) -> BlockCodec | None:
+        if len(self.pieces) != 1 or self.pieces[0][1] == PLAIN:
+            return None
+        codec = codec_of(self.pieces[0][1])
+        return codec if isinstance(codec, BlockCodec) else None
+
+    def blocks(self, source: Tensor) -> Iterator[Tensor]:
+        """Yield the blocks of values [n], or of an accepted payload; only if `goes_by_blocks`.
+
+        Those of a payload are valid until the next.
+        """
+        codec = self._block_codec
+        if codec is None:
+            return (block for (block,) in blocks_of(source))
+        if self.is_encoded(source):
+            return codec.decode_pieces(source, self.values, writes=False)
+        return iter(codec.pieces_of(source))
+
+    def is_encoded(self, source: Tensor) -> bool:
+        """Return whether `source` is a payload that `accept` has left encoded."""
+        return bool(self.pieces) and source.dtype is torch.uint8
+
+    def values_of(self, source: Tensor) -> Tensor:
+        """Return the values [n] of what `read` or `accept` has returned."""
+        return self.decode(source) if self.is_encoded(source) else source
+
     def encode(self, values: Tensor) -> Tensor:
         """Return the payload of `values` [n]. Raises `EncodingError` if a codec cannot hold one."""
         if not self.pieces:
@@ -242,6 +277,11 @@ class EncodedVector:
         """
         return payload if self.pieces and self._is_surely_finite(payload) else self.read(payload)
 
+    def accept_unread(self, payload: Tensor) -> Tensor:
+        """Check only the shape and type of unencoded values, which a `Digest` will look at."""
+        check_alike(payload, self.values)
+        return payload
+
     def _is_surely_finite(self, payload: Tensor) -> bool:
         """Return whether a bound on a payload's values is finite. Raises `PayloadCorrupt`."""
         if type(payload) is not Tensor or payload.is_meta:
@@ -257,36 +297,68 @@ class EncodedVector:
         except EncodingError as error:
             raise PayloadCorrupt(str(error)) from None
 
-    def take(self, result: Tensor) -> None:
+    def take(self, result: Tensor, digest: Digest | None = None) -> None:
         """Write an average of sources to `values`; `result` is from `read` or `accept`."""
-        if self.pieces and result.dtype is torch.uint8:
+        if digest is not None and self.goes_by_blocks:
+            _drain(self._taken_blocks(result), digest)
+            return
+        if self.is_encoded(result):
             self.decode(result, self.values)
         else:
             self.values.copy_(result)
+        if digest is not None:
+            digest.add(self.values)
+
+    def _taken_blocks(self, result: Tensor) -> Iterator[Tensor]:
+        if (codec := self._block_codec) is not None and self.is_encoded(result):
+            return codec.decode_pieces(result, self.values, writes=True)
+        return (own.copy_(block) for own, block in blocks_of(self.values, result))
 
     def average(
-        self, sources: Sequence[Tensor], weights: Sequence[int] | None = None, *, own: int = 0
+        self,
+        sources: Sequence[Tensor],
+        weights: Sequence[int] | None = None,
+        *,
+        own: int = 0,
+        digest: Digest | None = None,
     ) -> Averaged:
         """Write the mean of sources to `values`, as it is decoded.
 
         Args:
+            sources: from `read` or `accept`.
             weights: how much each source counts; None: equally.
             own: which source is mine.
+            digest: is given what was written.
 
         Raises `EncodingError` where it cannot be encoded.
         """
         parts = float(len(sources))
-        out = self.values if self.residual is None else None
-        if weights is None or len(set(weights)) == 1:
-            mean = mean_of(sources, out)
-        else:
+        combine: Callable[..., Tensor] = mean_of
+        if weights is not None and len(set(weights)) > 1:
             parts = sum(weights) / weights[own]
-            mean = weighted_average(sources, weights, out)
-        if not self.pieces:
-            return Averaged(self.values, None, parts)
+            combine = partial(weighted_average, weights=weights)
+        if self.goes_by_blocks and self.residual is None:
+            return Averaged(self._average_blocks(combine, sources, digest), None, parts)
+        out = self.values if self.residual is None else None
+        mean = combine([self.values_of(source) for source in sources], out=out)
         payload = self.encode(mean)
         self.decode(payload, self.values)
+        if digest is not None:
+            digest.add(self.values)
         return Averaged(payload, None if self.residual is None else mean, parts)
+
+    def _average_blocks(
+        self, combine: Callable[..., Tensor], sources: Sequence[Tensor], digest: Digest | None
+    ) -> Tensor:
+        """Do all of `average` for one block after the other, and return the payload."""
+        columns = zip(*map(self.blocks, (self.values, *sources)), strict=True)
+        means: Iterator[Tensor] = (combine(given, out=out) for out, *given in columns)
+        payload = self.values
+        if (codec := self._block_codec) is not None:
+            payload = codec.new_payload(self.values)
+            means = codec.encode_pieces(means, self.values, payload, rounds=True)
+        _drain(means, digest)
+        return payload
 
     def feed_back(self, sent: Tensor) -> None:
         """Add the encoding error of `sent` to the residual, after its average was adopted."""
@@ -329,6 +401,14 @@ def joined(parts: Sequence[EncodedVector]) -> EncodedVector:
         torch.cat(residual) if residual else None,
         tuple(piece for part in parts for piece in part.pieces),
     )
+
+
+@as_one_call
+def _drain(blocks: Iterable[Tensor], digest: Digest | None) -> None:
+    """Have each of these blocks computed, and add it to the digest."""
+    for block in blocks:
+        if digest is not None:
+            digest.add(block)
 
 
 def _split_to(vector: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:

@@ -11,7 +11,8 @@ Two averages over a group, which give the same bits when nothing fails:
 Both split the values into one chunk per worker, which its owner gathers, averages and hands back:
 2 (M-1)/M of the values sent per worker, as a ring would, in two latencies instead of 2 (M-1).
 Long vectors go in segments, one behind the other: while a segment is averaged and handed back, the
-next ones are on their way, so that the links never rest and little memory is needed.
+next ones are on their way, so that the links never rest and little memory is needed. Two workers
+usually need one latency (`comm.segments`).
 
 `all_gather_until_agreed` hands every worker's payload to all, with the vote of the all-reduce.
 
@@ -29,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from itertools import compress
 from typing import TypeVar
@@ -47,10 +48,12 @@ from gossamer.comm.agreement import (
     digest_of,
     wait_for_change,
 )
+from gossamer.comm.attempts import OnePhaseAttempt, TwoPhaseAttempt
 from gossamer.comm.checks import checksum
-from gossamer.comm.coding import AS_IS, Averaged, Coding, EncodedVector, joined, own_coding
+from gossamer.comm.coding import AS_IS, Coding, EncodedVector, joined, own_coding
 from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
+from gossamer.comm.receiving import Missed, receive_all, receive_contributions
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
 from gossamer.comm.tags import Tag
@@ -60,27 +63,12 @@ from gossamer.errors import (
     CommError,
     OutOfSync,
     PayloadCorrupt,
-    PayloadInvalid,
-    PayloadNotFinite,
-    PeerLost,
-    TimedOut,
 )
 from gossamer.training.layout import copy_of
 
 R = TypeVar("R")
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
-LAST_LOOK = 0.01  # deadlines: the least time that is given to a message
-
-
-@dataclass
-class _Missed:
-    """The peers whose messages an attempt could not use; the sets are for membership tests only."""
-
-    late: set[int] = field(default_factory=set)  # have let a deadline pass
-    invalid: set[int] = field(default_factory=set)  # have sent something else than was due
-    later_round: OutOfSync | None = None  # one of these seems to be in a later round
-    gone: int | None = None  # has left the round, or this epoch of it
 
 
 async def all_reduce_until_complete(
@@ -125,12 +113,25 @@ async def all_reduce_until_complete(
         await ctx.compute(check_finite, ctx, values, f"{kind} vector")
     name = kind if fragment is None else f"{kind}.{fragment}"
     if coding is None:
-        coding = await ctx.compute(ctx.encoding.coding, name, values, parts=parts)
+        coding = await _methods_coding(ctx, name, values, parts=parts)
     elif own_coding(coding).since is not None:
         return await _all_reduce_differences(ctx, round_, kind, values, step=step, coding=coding)
     average = partial(all_reduce_mean, ctx, values=values, coding=coding, again=again, flag=flag)
     agreed, _ = await _repeated(ctx, round_, kind, average, step=step, what="all-reduce")
     return agreed
+
+
+async def _methods_coding(
+    ctx: Context, name: str, values: Tensor, *, parts: int, feedback: bool = True
+) -> Coding:
+    """Return `Encoding.coding`, which is arithmetic only with error feedback."""
+    coding = partial(ctx.encoding.coding, name, values, parts=parts, feedback=feedback)
+    return coding() if ctx.encoding.residuals is None else await ctx.compute(coding)
+
+
+async def _with_coding(ctx: Context, values: Tensor, coding: Coding) -> EncodedVector:
+    """Return `Coding.of`, likewise."""
+    return coding.of(values) if coding.residual is None else await ctx.compute(coding.of, values)
 
 
 async def _repeated(
@@ -208,11 +209,12 @@ async def all_reduce_mean(
         return
     if again is None:
         again = partial(values.copy_, await ctx.compute(copy_of, values))
-    missed = _Missed()
+    missed = Missed()
     is_repeated = disputes is not None
     disputes = disputes or Disputes()
-    pipeline = Pipeline(ctx, tag, members, await ctx.compute(coding.of, values), PAYLOAD)
-    attempt = _Attempt(ctx, tag._replace(phase=1), members, pipeline, missed)
+    pipeline = Pipeline(ctx, tag, members, await _with_coding(ctx, values, coding), PAYLOAD)
+    kind = OnePhaseAttempt if pipeline.has_one_phase else TwoPhaseAttempt
+    attempt = kind(ctx, tag, members, pipeline, missed)
     with ctx.averaging(tag, members, needs_all=is_repeated):
         await attempt.exchange()
         checksums = list(attempt.checksums.values()) if attempt.is_intact else None
@@ -229,8 +231,7 @@ async def all_reduce_mean(
         await ctx.compute(again)
         raise
     pipeline.note_equals()
-    for flight, mean in zip(pipeline.flights, attempt.means, strict=False):
-        await ctx.compute(flight.feed_back, ctx.worker, mean)
+    await attempt.adopt()
 
 
 async def all_gather_until_agreed(
@@ -267,10 +268,10 @@ async def _all_gather(
     peers = members[position + 1 :] + members[:position]  # so that not all begin with one receiver
     if not peers:
         return {ctx.worker: payload}
-    missed = _Missed()
+    missed = Missed()
     with ctx.averaging(tag, members, needs_all=True):
         transfers = {peer: ctx.send(peer, tag, payload) for peer in peers}
-        received = await _receive_all(ctx, tag, dict.fromkeys(peers[::-1], read), missed=missed)
+        received = await receive_all(ctx, tag, dict.fromkeys(peers[::-1], read), missed=missed)
         received[ctx.worker] = payload
         lists = await _exchange_lists(
             ctx, tag._replace(phase=1), members, peers, received, missed=missed
@@ -297,68 +298,7 @@ async def _all_gather(
     return counted
 
 
-class _Attempt:
-    """The exchange of contributions and means in one attempt at an all-reduce.
-
-    Attributes:
-        is_intact: every message so far was usable, and this worker's have arrived.
-        checksums: by owner, of the means that were taken.
-        sent: by segment, the transfers of this worker's mean.
-        means: by segment, this worker's; kept for error feedback only.
-    """
-
-    def __init__(
-        self, ctx: Context, tag: Tag, members: tuple[int, ...], pipeline: Pipeline, missed: _Missed
-    ) -> None:
-        self._ctx = ctx
-        self._tag = tag
-        self._members = members
-        self._pipeline = pipeline
-        self._missed = missed
-        self._peers = [worker for worker in members if worker != ctx.worker]
-        self.is_intact = True
-        self.checksums: dict[int, list[int]] = {owner: [] for owner in members}
-        self.sent: list[dict[int, Transfer]] = []
-        self.means: list[Averaged] = []
-
-    async def exchange(self) -> None:
-        """Average all segments."""
-        count = len(self._pipeline)
-        taken = 0
-        for index in range(count):
-            await self._send_mean(index)
-            if index - taken >= self._pipeline.lag:
-                await self._take_means(taken)
-                taken += 1
-        for index in range(taken, count):
-            await self._take_means(index)
-
-    async def _send_mean(self, index: int) -> None:
-        ctx = self._ctx
-        members = self._members
-        flight = await self._pipeline.advance(index, members)
-        received = await _receive_contributions(ctx, flight, members, missed=self._missed)
-        self.is_intact &= len(received) == len(members)
-        mean = await average_chunk(ctx, flight, received)
-        if mean.exact is not None:
-            self.means.append(mean)
-        tag = self._tag._replace(segment=index)
-        self.sent.append({peer: ctx.send(peer, tag, mean.payload) for peer in self._peers})
-
-    async def _take_means(self, index: int) -> None:
-        ctx = self._ctx
-        peers = self._peers
-        flight = self._pipeline.flights[index]
-        tag = self._tag._replace(segment=index)
-        reads = {peer: flight.chunks[peer].accept for peer in peers}
-        means = await _receive_all(ctx, tag, reads, missed=self._missed)
-        self.is_intact = self.is_intact and len(means) == len(peers) and await flight.has_arrived()
-        if self.is_intact:
-            for owner, sums in self.checksums.items():
-                sums.append(await ctx.compute(_take, flight.chunks[owner], means.pop(owner, None)))
-
-
-async def _cancel_transfers(transfers: Sequence[Mapping[int, Transfer]], missed: _Missed) -> None:
+async def _cancel_transfers(transfers: Sequence[Mapping[int, Transfer]], missed: Missed) -> None:
     """Cancel the transfers of an attempt that has failed.
 
     Those to a faulty peer are completed: it has to follow the attempts, to learn of its fault.
@@ -371,20 +311,13 @@ async def _cancel_transfers(transfers: Sequence[Mapping[int, Transfer]], missed:
             transfer.cancel()
 
 
-def _take(chunk: EncodedVector, result: Tensor | None) -> int:
-    """Write a peer's result to its chunk, and return the chunk's checksum."""
-    if result is not None:
-        chunk.take(result)
-    return checksum(chunk.values)
-
-
 async def _collect_votes(
     ctx: Context,
     tag: Tag,
     members: tuple[int, ...],
     checksums: Sequence[Sequence[int]] | None,
     *,
-    missed: _Missed,
+    missed: Missed,
     disputes: Disputes,
     flag: Flag | None = None,
 ) -> dict[int, Tensor | None]:
@@ -415,7 +348,7 @@ async def _vote(
     tag: Tag,
     workers: Sequence[int],
     ballot: Tensor,
-    missed: _Missed,
+    missed: Missed,
     *,
     may_be_ahead: Container[int],
 ) -> dict[int, Tensor | None]:
@@ -429,7 +362,7 @@ async def _vote(
     for peer in peers:
         ctx.send(peer, tag, vote.payload, CONTROL)
     reads = dict.fromkeys(peers, vote.read)
-    received = await _receive_all(ctx, tag, reads, missed=missed, believed=may_be_ahead)
+    received = await receive_all(ctx, tag, reads, missed=missed, believed=may_be_ahead)
     received[ctx.worker] = ballot
     if missed.later_round is not None and 2 * len(received) < len(workers):
         raise missed.later_round
@@ -482,13 +415,25 @@ async def average_survivors(
     elif not traffic.is_encoded:
         coding = AS_IS
     else:
-        encoding = ctx.encoding
-        coding = await ctx.compute(encoding.coding, kind, values, parts=parts, feedback=feedback)
-    vector = await ctx.compute(coding.of, values)
-    pipeline = Pipeline(ctx, round_.tag(kind), workers, vector, traffic)
+        coding = await _methods_coding(ctx, kind, values, parts=parts, feedback=feedback)
+    vector = await _with_coding(ctx, values, coding)
+    return await _average_segments(ctx, round_.tag(kind), workers, vector, traffic, out=out)
+
+
+async def _average_segments(
+    ctx: Context,
+    tag: Tag,
+    workers: tuple[int, ...],
+    vector: EncodedVector,
+    traffic: Traffic,
+    *,
+    out: Tensor | None,
+) -> tuple[int, ...]:
+    """Average each segment over those that have survived so far; return the last survivors."""
+    pipeline = Pipeline(ctx, tag, workers, vector, traffic)
     own = [] if out is None else list(out.tensor_split(len(pipeline)))
     peers = [worker for worker in workers if worker != ctx.worker]
-    with ctx.averaging(round_.tag(kind), workers), ctx.waiting_for(peers):
+    with ctx.averaging(tag, workers), ctx.waiting_for(peers):
         async with ctx.task_group() as tasks:
             for index in range(len(pipeline)):
                 flight = await pipeline.advance(index, workers)
@@ -499,12 +444,16 @@ async def average_survivors(
                 workers = survivors
                 if len(workers) == 1:
                     break
+                if pipeline.has_one_phase:  # the peer's list shows that it has these values
+                    await average_chunk(ctx, flight, contributions, out=own.pop(0) if own else None)
+                    contributions.clear()
+                    continue
                 if own:
                     flight = await ctx.compute(flight.onto, own.pop(0))
                 tasks.start(_finish(ctx, flight, workers, contributions, traffic))
     pipeline.note_equals()
     for peer in peers:
-        ctx.note_exchange(kind, peer, held=peer in workers)
+        ctx.note_exchange(tag.kind, peer, held=peer in workers)
     for segment, left in zip(own[::-1], pipeline.segments[::-1], strict=False):
         await ctx.compute(segment.copy_, left.values)  # left out: they keep their own
     return workers
@@ -514,7 +463,7 @@ async def _agree(
     ctx: Context, flight: Flight, allowed: tuple[int, ...]
 ) -> tuple[dict[int, Tensor], tuple[int, ...]]:
     """Return a segment's contributions and survivors; only this worker if its links failed."""
-    contributions = await _receive_contributions(ctx, flight, allowed)
+    contributions = await receive_contributions(ctx, flight, allowed)
     report_tag = flight.tag._replace(phase=flight.tag.phase + 1)
     survivors = await _agree_on_survivors(ctx, report_tag, flight.workers, allowed, contributions)
     alone = ctx.worker not in survivors or len(survivors) == 1
@@ -553,63 +502,6 @@ async def _finish(
         await ctx.compute(pending.write_to, orphans)
 
 
-async def _receive_contributions(
-    ctx: Context, flight: Flight, allowed: tuple[int, ...], *, missed: _Missed | None = None
-) -> dict[int, Tensor]:
-    """Return the contributions of `allowed` workers to this worker's chunk, its own included."""
-    peers = [w for w in flight.transfers if w in allowed]
-    mine = flight.chunks[ctx.worker]
-    reads = dict.fromkeys(peers, mine.read)
-    received = await _receive_all(ctx, flight.tag, reads, flight.transfers, missed=missed)
-    return {ctx.worker: mine.source, **received}
-
-
-async def _receive_all(
-    ctx: Context,
-    tag: Tag,
-    reads: Mapping[int, Read],
-    transfers: Mapping[int, Transfer] | None = None,
-    *,
-    missed: _Missed | None = None,
-    believed: Container[int] = (),
-) -> dict[int, Tensor]:
-    """Return the payloads of peers, without those that are lost, damaged or late.
-
-    All share one deadline, which is not spent once for each late peer.
-
-    Args:
-        reads: by peer, what checks and decodes its payload.
-        transfers: this worker's to these peers; cancelled where nothing comes in return.
-        missed: of earlier messages of this attempt; added to.
-        believed: raise `OutOfSync` if one of these is in a later round, instead of leaving it out.
-    """
-    received: dict[int, Tensor] = {}
-    missed = missed or _Missed()
-    until = ctx.now() + ctx.deadline
-    for peer, read in reads.items():
-        left = 0.0 if peer in missed.late else until - ctx.now()
-        timeout = max(left, ctx.deadline * LAST_LOOK)
-        try:
-            received[peer] = await ctx.recv(peer, tag, timeout=timeout, read=read)
-        except CommError as error:
-            if isinstance(error, OutOfSync):
-                if peer in believed:
-                    raise
-                missed.later_round = error
-            # Contributions only: a mean may overflow without any fault of its owner.
-            is_nan = isinstance(error, PayloadNotFinite) and transfers is not None
-            if isinstance(error, TimedOut):
-                missed.late.add(peer)
-            elif isinstance(error, PeerLost):
-                missed.gone = peer
-            elif is_nan or isinstance(error, PayloadInvalid | OutOfSync):  # no link does that
-                missed.invalid.add(peer)
-            # A faulty peer must get this payload, or it would report this worker as lost to all.
-            if transfers is not None and not isinstance(error, PayloadCorrupt | OutOfSync):
-                transfers[peer].cancel()
-    return received
-
-
 async def _agree_on_survivors(
     ctx: Context,
     tag: Tag,
@@ -635,14 +527,14 @@ async def _exchange_lists(
     peers: Sequence[int],
     received: Container[int],
     *,
-    missed: _Missed | None = None,
+    missed: Missed | None = None,
 ) -> dict[int, list[int]]:
     """Tell `peers` which of `workers` this one has heard from; return its list and theirs."""
     mine = torch.tensor([worker in received for worker in workers], dtype=torch.uint8, device="cpu")
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)
     reads = dict.fromkeys(peers, AS_IS.of(mine).read)
-    reports = {ctx.worker: mine, **await _receive_all(ctx, tag, reads, missed=missed)}
+    reports = {ctx.worker: mine, **await receive_all(ctx, tag, reads, missed=missed)}
     return {worker: report.tolist() for worker, report in reports.items()}
 
 

@@ -1,9 +1,4 @@
-"""The outer gradient (pseudo-gradient), its all-reduce, and the outer step.
-
-`outer_gradient` and `outer_step` take one pass over the vectors, and each stands for two calls of
-`Context.compute`. Those are events of a tape, so the second call is still made, without work:
-tapes of earlier releases replay.
-"""
+"""The outer gradient (pseudo-gradient), its all-reduce, and the outer step."""
 
 from __future__ import annotations
 
@@ -30,7 +25,6 @@ async def outer_gradient(ctx: Context, start: Tensor) -> Tensor:
     """
     delta = ctx.scratch()
     is_usable = await ctx.compute(_subtract, start, ctx.replica.parameters, delta)
-    await ctx.compute(_nothing)
     if not is_usable:
         raise non_finite(ctx, "outer gradient")
     return delta
@@ -85,7 +79,6 @@ async def outer_step(
         copy_to=ctx.replica.parameters,
         frozen=ctx.replica.frozen,
     )
-    await ctx.compute(_nothing)
 
 
 @as_one_call
@@ -94,7 +87,3 @@ def _subtract(start: Tensor, end: Tensor, out: Tensor) -> bool:
     if out.is_meta:  # nothing to compute, and torch works out shapes at length
         return True
     return all(is_finite(torch.sub(a, b, out=c)) for a, b, c in blocks_of(start, end, out))
-
-
-def _nothing() -> None:
-    """Do no work; see the module's docstring."""

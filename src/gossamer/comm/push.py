@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from gossamer.comm.coding import Coding
-from gossamer.comm.collectives import LAST_LOOK
 from gossamer.comm.context import Context, Round
+from gossamer.comm.receiving import LAST_LOOK
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 

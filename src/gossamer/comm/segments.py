@@ -1,6 +1,10 @@
 """The pipeline of an average: its segments, their contributions in flight, and chunk means.
 
 A segment is split into one chunk for each worker, its owner, who averages it.
+
+Two workers need only *one phase*: each sends its whole segments, which are as many bytes, and both
+compute the mean. That gives the owners' bits on any two devices, as halving is exact. A codec,
+weights or clipping would not, so these keep the owners.
 """
 
 from __future__ import annotations
@@ -12,8 +16,8 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor
 
 from gossamer.comm.agreement import digest_of
-from gossamer.comm.checks import clipped, has_equals
-from gossamer.comm.coding import Averaged, EncodedVector
+from gossamer.comm.checks import Digest, clipped, has_equals
+from gossamer.comm.coding import AS_IS, Averaged, EncodedVector
 from gossamer.comm.context import Context, Transfer
 from gossamer.comm.shown import encoding_errors
 from gossamer.comm.tags import Tag
@@ -24,6 +28,7 @@ SEGMENTS_MAX = 8  # a link that fails is noticed after the first, and the rest d
 SEGMENT_MESSAGES_MAX = 64  # segments times workers: each worker sends so many pieces, twice
 SEGMENT_VALUES_MIN = 1024  # no segment is shorter
 SEGMENT_VALUES_MAX = 1 << 22  # rather more segments than longer ones, as several lie in memory
+PAIR_VALUES_MIN = 1 << 20  # of a segment in one phase: shorter ones only add messages and waits
 EQUAL_WORK = "equal_outer_gradients"  # recorded where two workers have trained on the same batches
 _OUTER_GRADIENTS = ("outer", "mix2")  # kinds of what a round's training has changed
 _AHEAD = 2  # segments whose contributions leave before the present one's are there, at least
@@ -35,13 +40,19 @@ def num_segments(numel: int, num_workers: int) -> int:
     return max(1, min(wanted, SEGMENT_MESSAGES_MAX // num_workers, numel // SEGMENT_VALUES_MIN))
 
 
+def num_pair_segments(numel: int) -> int:
+    """Return the number of segments for an average in one phase, whose bits do not depend on it."""
+    wanted = max(SEGMENTS_MAX, -(-numel // SEGMENT_VALUES_MAX))
+    return max(1, min(wanted, SEGMENT_MESSAGES_MAX, numel // PAIR_VALUES_MIN))
+
+
 @dataclass(frozen=True, slots=True)
 class Flight:
     """One segment whose contributions are on their way: its workers, chunks and transfers."""
 
     tag: Tag
     workers: tuple[int, ...]
-    chunks: dict[int, EncodedVector]  # views of the values, by owner
+    chunks: dict[int, EncodedVector]  # views of the values, by owner; in one phase both have all
     payloads: dict[int, Tensor]  # mine, by owner; kept for error feedback only
     transfers: dict[int, Transfer]  # mine, by owner
     traffic: Traffic
@@ -88,7 +99,12 @@ class Flight:
 
 
 class Pipeline:
-    """The segments of one average, whose contributions leave before they are waited for."""
+    """The segments of one average, whose contributions leave before they are waited for.
+
+    Attributes:
+        has_one_phase: see the module's docstring. A repeated attempt has two, in which the votes
+            can show who is at fault, and which do not depend on how a device treats subnormals.
+    """
 
     def __init__(
         self,
@@ -101,8 +117,17 @@ class Pipeline:
         self._ctx = ctx
         self._tag = tag
         self._traffic = traffic
-        count = num_segments(vector.values.numel(), len(workers)) if ctx.cuts_averages else 1
-        self.segments = vector.split(count)
+        self.has_one_phase = (
+            len(workers) == 2
+            and ctx.rules.pairs_in_one_phase
+            and not (tag.attempt or vector.pieces or ctx.norm_ratio_max)
+            and (traffic is not PAYLOAD or ctx.weight(workers[0]) == ctx.weight(workers[1]))
+        )
+        numel = vector.values.numel()
+        count = (
+            num_pair_segments(numel) if self.has_one_phase else num_segments(numel, len(workers))
+        )
+        self.segments = vector.split(count if ctx.cuts_averages else 1)
         self.flights: list[Flight] = []
         self._equals: list[bool] = []
         self._ahead = _AHEAD
@@ -126,7 +151,9 @@ class Pipeline:
         while (ahead := len(self.flights)) < min(index + self._ahead + 1, len(self)):
             tag = self._tag._replace(segment=ahead)
             segment = self.segments[ahead]
-            flight = await send_contributions(self._ctx, tag, workers, segment, self._traffic)
+            flight = await send_contributions(
+                self._ctx, tag, workers, segment, self._traffic, whole=self.has_one_phase
+            )
             self.flights.append(replace(flight, equals=self._equals))
             self._ahead = max(self._ahead, bytes_ahead // max(flight.sent_bytes, 1))
         return self.flights[index]
@@ -142,25 +169,30 @@ class Pipeline:
 
 
 async def send_contributions(
-    ctx: Context, tag: Tag, workers: tuple[int, ...], vector: EncodedVector, traffic: Traffic
+    ctx: Context,
+    tag: Tag,
+    workers: tuple[int, ...],
+    vector: EncodedVector,
+    traffic: Traffic,
+    *,
+    whole: bool = False,
 ) -> Flight:
-    """Send each chunk of this worker's vector to its owner.
+    """Send each chunk of this worker's vector to its owner, or the `whole` vector.
 
     The tag names the group: workers whose views of it differ split differently, and must not meet.
     """
     tag = tag._replace(part=digest_of(workers, 4))
-    chunks = dict(zip(workers, vector.split(len(workers)), strict=True))
+    views = [vector] * len(workers) if whole else vector.split(len(workers))
+    chunks = dict(zip(workers, views, strict=True))
     position = workers.index(ctx.worker)
-    payloads: dict[int, Tensor] = {}
-    transfers: dict[int, Transfer] = {}
-    for distance in range(1, len(workers)):
-        owner = workers[(position + distance) % len(workers)]
-        chunk = chunks[owner]
-        payloads[owner] = chunk.source
-        if chunk.pieces:
-            with encoding_errors(ctx, tag.kind):
-                payloads[owner] = await ctx.compute(chunk.encode, chunk.source)
-        transfers[owner] = ctx.send(owner, tag, payloads[owner], traffic)
+    owners = workers[position + 1 :] + workers[:position]
+
+    def encode() -> dict[int, Tensor]:
+        return {owner: chunks[owner].encode(chunks[owner].source) for owner in owners}
+
+    with encoding_errors(ctx, tag.kind):
+        payloads = await ctx.compute(encode) if vector.pieces else encode()
+    transfers = {owner: ctx.send(owner, tag, payloads[owner], traffic) for owner in owners}
     kept = {} if vector.residual is None else payloads
     sent_bytes = sum(payload.numel() * payload.dtype.itemsize for payload in payloads.values())
     return Flight(tag, workers, chunks, kept, transfers, traffic, sent_bytes)
@@ -180,24 +212,39 @@ def note_clipped(ctx: Context, workers: Sequence[int]) -> None:
 
 
 async def average_chunk(
-    ctx: Context, flight: Flight, contributions: Mapping[int, Tensor]
+    ctx: Context,
+    flight: Flight,
+    contributions: Mapping[int, Tensor],
+    digest: Digest | None = None,
+    *,
+    out: Tensor | None = None,
 ) -> Averaged:
     """Write the mean of the given contributions to this worker's chunk, in the workers' order.
 
     Each counts by the size of its worker's batches, as small ones leave more noise.
+
+    Args:
+        digest: is given the mean.
+        out: receives an unencoded mean in place of the chunk; may be a contribution.
     """
     givers = [worker for worker in flight.workers if worker in contributions]
-    given = [contributions[worker] for worker in givers]
+    chunk = flight.chunks[ctx.worker] if out is None else AS_IS.of(out)
+    weights = [ctx.weight(worker) for worker in givers] if flight.traffic is PAYLOAD else None
     # Means in buffers and distances may be next to 0 on some workers only; all are around 1.
-    usual = 0.0 if flight.traffic is PAYLOAD else math.sqrt(given[0].numel())
-    taken = await ctx.compute(clipped, given, ctx.norm_ratio_max, usual=usual)
-    note_clipped(ctx, [w for w, a, b in zip(givers, given, taken, strict=True) if a is not b])
-    if flight.tag.kind in _OUTER_GRADIENTS:
-        found = await ctx.compute(has_equals, given)
-        flight.equals.extend([] if found is None else [found])
+    usual = 0.0 if flight.traffic is PAYLOAD else math.sqrt(chunk.values.numel())
+
+    def average() -> tuple[Averaged, list[int]]:
+        given = [contributions[worker] for worker in givers]
+        compares = flight.tag.kind in _OUTER_GRADIENTS and all(flight.equals)
+        if compares or ctx.norm_ratio_max is not None:
+            given = [chunk.values_of(source) for source in given]
+        if compares and (found := has_equals(given)) is not None:
+            flight.equals.append(found)
+        taken = clipped(given, ctx.norm_ratio_max, usual=usual)
+        mean = chunk.average(taken, weights, own=givers.index(ctx.worker), digest=digest)
+        return mean, [w for w, a, b in zip(givers, given, taken, strict=True) if a is not b]
+
     with encoding_errors(ctx, flight.tag.kind):
-        average = flight.chunks[ctx.worker].average
-        if flight.traffic is not PAYLOAD:
-            return await ctx.compute(average, taken)
-        weights = [ctx.weight(worker) for worker in givers]
-        return await ctx.compute(average, taken, weights, own=givers.index(ctx.worker))
+        mean, scaled_down = await ctx.compute(average)
+    note_clipped(ctx, scaled_down)
+    return mean

@@ -43,7 +43,8 @@ def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         total = second - first
         for other in others:
             total.add_(other - first)
-        torch.add(total.div_(len(values)), first, out=mean)
+        # Halving gives the same bits either way, and a division takes twice as long.
+        torch.add(total.div_(len(values)) if others else total.mul_(0.5), first, out=mean)
     return out
 
 

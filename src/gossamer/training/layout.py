@@ -17,7 +17,9 @@ from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 
-BLOCK_VALUES = 1 << 17  # a few such pieces fit a core's cache
+# A few blocks fit a core's cache. Smaller ones would pass the GIL around more often, and from 1 MiB
+# on each temporary would get fresh pages (`return_freed_memory`).
+BLOCK_VALUES = 7 << 15
 # Each operation on a sharded block is a message to all ranks, and should have work for all. On a
 # device it is a kernel launch.
 SHARDED_BLOCKS, SHARDED_BLOCK_VALUES = 32, 1 << 21
@@ -246,6 +248,11 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
         stop = start + piece.stop - piece.start
         flat[piece].copy_(values[start:stop])
         start = stop
+
+
+def has_blocks(vector: Tensor) -> bool:
+    """Return whether a vector is in this process's host memory, and too long for the cache."""
+    return vector.numel() > BLOCK_VALUES and type(vector) is Tensor and vector.is_cpu
 
 
 def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:

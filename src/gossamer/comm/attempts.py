@@ -1,0 +1,146 @@
+"""One attempt at an all-reduce: the exchange before its vote, and the adoption after it.
+
+Transports refuse values that are not finite. A first attempt on a long vector looks for them again
+only in the means, while these are in the cache, and votes against such a result. Later attempts
+read each message first, so that its sender can be named.
+"""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from gossamer.comm.checks import Digest
+from gossamer.comm.coding import Averaged, EncodedVector
+from gossamer.comm.context import Context, Transfer
+from gossamer.comm.receiving import Missed, receive_all, receive_contributions
+from gossamer.comm.segments import Flight, Pipeline, average_chunk
+from gossamer.comm.tags import Tag
+from gossamer.training.layout import new_like
+
+
+class _Attempt:
+    """What an attempt has found for the vote.
+
+    Attributes:
+        is_intact: every message so far was usable, and none of this worker's is known to be lost.
+        checksums: by owner, of the means that were taken.
+        sent: by segment, the transfers of this worker's mean.
+    """
+
+    def __init__(
+        self, ctx: Context, tag: Tag, members: tuple[int, ...], pipeline: Pipeline, missed: Missed
+    ) -> None:
+        self._ctx = ctx
+        self._tag = tag
+        self._members = members
+        self._pipeline = pipeline
+        self._missed = missed
+        self._peers = [worker for worker in members if worker != ctx.worker]
+        first = pipeline.segments[0]
+        self._checks_means = first.goes_by_blocks and not (first.pieces or tag.attempt)
+        self._kept: list[tuple[Flight, Averaged]] = []  # own means that `adopt` needs
+        self.is_intact = True
+        self.checksums: dict[int, list[int]] = {owner: [] for owner in members}
+        self.sent: list[dict[int, Transfer]] = []
+
+    async def _receive(self, index: int) -> tuple[Flight, dict[int, Tensor]]:
+        """Return a segment's flight, and the contributions to this worker's chunk."""
+        flight = await self._pipeline.advance(index, self._members)
+        received = await receive_contributions(
+            self._ctx, flight, self._members, missed=self._missed, unread=self._checks_means
+        )
+        self.is_intact &= len(received) == len(self._members)
+        return flight, received
+
+    def _note(self, owner: int, digest: Digest) -> None:
+        self.is_intact &= digest.is_finite
+        self.checksums[owner].append(digest.checksum)
+
+
+class TwoPhaseAttempt(_Attempt):
+    """Contributions go to the owners of their chunks, which send the means back."""
+
+    async def exchange(self) -> None:
+        """Average all segments."""
+        count = len(self._pipeline)
+        taken = 0
+        for index in range(count):
+            await self._send_mean(index)
+            if index - taken >= self._pipeline.lag:
+                await self._take_means(taken)
+                taken += 1
+        for index in range(taken, count):
+            await self._take_means(index)
+
+    async def adopt(self) -> None:
+        """After the vote: feed the encoding errors back, if the coding does that."""
+        for flight, mean in self._kept:
+            await self._ctx.compute(flight.feed_back, self._ctx.worker, mean)
+
+    async def _send_mean(self, index: int) -> None:
+        ctx = self._ctx
+        flight, received = await self._receive(index)
+        digest = Digest(flight.chunks[ctx.worker].values, checks_finite=self._checks_means)
+        mean = await average_chunk(ctx, flight, received, digest)
+        self._note(ctx.worker, digest)
+        if mean.exact is not None:
+            self._kept.append((flight, mean))
+        tag = self._tag._replace(phase=1, segment=index)
+        self.sent.append({peer: ctx.send(peer, tag, mean.payload) for peer in self._peers})
+
+    async def _take_means(self, index: int) -> None:
+        flight = self._pipeline.flights[index]
+        chunks = {peer: flight.chunks[peer] for peer in self._peers}
+        reads = {p: c.accept_unread if self._checks_means else c.accept for p, c in chunks.items()}
+        tag = self._tag._replace(phase=1, segment=index)
+        means = await receive_all(self._ctx, tag, reads, missed=self._missed)
+        self.is_intact = self.is_intact and len(means) == len(reads) and await flight.has_arrived()
+        if self.is_intact:
+            await self._ctx.compute(self._take, chunks, means)
+
+    def _take(self, chunks: dict[int, EncodedVector], means: dict[int, Tensor]) -> None:
+        for owner, chunk in chunks.items():
+            digest = Digest(chunk.values, checks_finite=self._checks_means)
+            chunk.take(means.pop(owner), digest)
+            self._note(owner, digest)
+
+
+class OnePhaseAttempt(_Attempt):
+    """Two workers send each other their values, and both compute the mean.
+
+    A mean can replace its segment only when the peer has that. The last means stay where the peer's
+    values were until after the vote, so that the vote waits for no acknowledgement.
+    """
+
+    async def exchange(self) -> None:
+        """Average all segments."""
+        for index in range(len(self._pipeline)):
+            await self._average(index)
+
+    async def adopt(self) -> None:
+        """After the vote: write the last means to their segments."""
+        for flight, _ in self._kept:
+            await flight.has_arrived()  # however it ends, the memory is this worker's again
+        await self._ctx.compute(self._write_kept)
+
+    async def _average(self, index: int) -> None:
+        flight, received = await self._receive(index)
+        is_kept = index >= len(self._pipeline) - self._pipeline.lag
+        self.is_intact = self.is_intact and (is_kept or await flight.has_arrived())
+        if not self.is_intact:
+            return
+        out = mine = received[self._ctx.worker]
+        if is_kept and type(mine) is Tensor:
+            out = received[self._peers[0]]
+        elif is_kept:  # the peer's values may lie on other ranks of this site
+            out = await self._ctx.compute(new_like, mine)
+        digest = Digest(out, checks_finite=True)  # no peer will see a mean that has overflowed
+        mean = await average_chunk(self._ctx, flight, received, digest, out=out)
+        self._note(self._members[0], digest)
+        if is_kept:
+            self._kept.append((flight, mean))
+
+    def _write_kept(self) -> None:
+        while self._kept:
+            flight, mean = self._kept.pop()
+            flight.chunks[self._ctx.worker].take(mean.payload)
