@@ -20,7 +20,7 @@ from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
-from gossamer.training.layout import blocks_of, gather, scatter
+from gossamer.training.layout import blocks_of, gather, scatter, temporary
 from gossamer.utils.tensors import as_one_call
 
 
@@ -111,9 +111,9 @@ def add_differences_(
         return
     vectors, (first, *others) = zip(*here, strict=True)
     for mine, theirs, *more in blocks_of(values, *vectors):
-        total = (theirs - mine).mul_(first)
+        total = torch.sub(theirs, mine, out=temporary(mine)).mul_(first)
         for other, weight in zip(more, others, strict=True):
-            total.add_(other - mine, alpha=weight)
+            total.add_(torch.sub(other, mine, out=temporary(mine, 1)), alpha=weight)
         mine.add_(total)
 
 

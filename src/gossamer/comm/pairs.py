@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from gossamer.comm.coding import Coding
-from gossamer.comm.context import Context, Round
+from gossamer.comm.context import Context, Read, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 from gossamer.mixing.matchings import partner_of, random_matching
@@ -49,10 +49,11 @@ async def average_pair(
     """
     if partner is None:
         return True
-    theirs = await partners_values(ctx, round_, kind, values, partner, parts=parts, coding=coding)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
+    theirs = await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.accept)
     if theirs is None:
         return False
-    await ctx.compute(average_, values, theirs)
+    await ctx.compute(_average_with, mine, theirs)
     return True
 
 
@@ -73,10 +74,17 @@ async def partners_values(
     codec see `PeerView.of_peer`.
     """
     mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
+    return await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.of_peer)
+
+
+async def _exchange(
+    ctx: Context, round_: Round, kind: str, payload: Tensor, partner: int, *, read: Read
+) -> Tensor | None:
+    """Return the partner's payload as it is read; None unless both have arrived."""
     tag = round_.tag(kind)
-    transfer = ctx.send(partner, tag, mine.payload)
+    transfer = ctx.send(partner, tag, payload)
     try:
-        theirs = await ctx.recv(partner, tag, read=mine.of_peer)
+        theirs = await ctx.recv(partner, tag, read=read)
         await transfer.delivered()
     except CommError as error:
         transfer.cancel()
@@ -91,4 +99,10 @@ def average_(values: Tensor, theirs: Tensor) -> None:
     """Write `(x + y) / 2` to `values`; both ends get the same bits."""
     if not values.is_meta:  # nothing to compute, and torch works out shapes at length
         for mine, other in blocks_of(values, theirs):
-            mine.add_(other).div_(2)
+            mine.add_(other).mul_(0.5)
+
+
+@as_one_call
+def _average_with(mine: PeerView, accepted: Tensor) -> None:
+    for own, theirs in mine.blocks_with(accepted):
+        average_(own, theirs)

@@ -12,7 +12,7 @@ from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
-from gossamer.training.layout import blocks_of
+from gossamer.training.layout import blocks_of, new_like
 from gossamer.utils.tensors import as_one_call, is_finite
 
 
@@ -55,7 +55,6 @@ class PeerView:
 
     Attributes:
         payload: what to send, in `traffic`.
-        decoded: the values as all see them.
 
     Raises `NonFiniteError` where they are not finite, or more than the codec can hold.
     """
@@ -72,7 +71,6 @@ class PeerView:
         is_bounded: bool = True,
         coding: Coding | None = None,
     ) -> None:
-        check_finite(ctx, values, f"{kind} vector")
         if coding is not None:  # what a mix cannot encode stays with its worker: no residual
             coding = own_coding(Coding(coding.codec, coding.parts, coding.exact_tail))
         else:
@@ -80,9 +78,20 @@ class PeerView:
         self.traffic = traffic
         self._vector = coding.of(values)
         self._norm_ratio_max = ctx.norm_ratio_max if is_bounded else None
+        is_long_and_encoded = bool(self._vector.pieces) and self._vector.goes_by_blocks
+        self._stays_encoded = is_long_and_encoded and self._norm_ratio_max is None
+        if not is_long_and_encoded:  # else the codec checks each block
+            check_finite(ctx, values, f"{kind} vector")
         with encoding_errors(ctx, kind):
             self.payload = self._vector.encode(values)
-        self.decoded = self._vector.decode(self.payload)
+        self._decoded = None if self._stays_encoded else self._vector.decode(self.payload)
+
+    @property
+    def decoded(self) -> Tensor:
+        """Return the values as all see them; a long vector is decoded when this is first read."""
+        if self._decoded is None:
+            self._decoded = self._vector.decode(self.payload)
+        return self._decoded
 
     def decode(self, payload: Tensor) -> Tensor:
         """Return a peer's values [n] as all see them. Raises `PayloadCorrupt`."""
@@ -100,10 +109,34 @@ class PeerView:
         The payload itself where it is not encoded. The difference is the same at both ends, with
         the other sign, and none where the values are equal. Raises `PayloadCorrupt`.
         """
+        if self._stays_encoded:
+            return self._rebased(self._vector.accept(payload))
         theirs = self.decode(payload)
         if self._vector.pieces and not theirs.is_meta:
             _rebase_(theirs, self.decoded, self._vector.values)
         return theirs
+
+    def accept(self, payload: Tensor) -> Tensor:
+        """Check a peer's payload for `blocks_with`; a long one stays encoded, to save memory."""
+        return self._vector.accept(payload) if self._stays_encoded else self.of_peer(payload)
+
+    def blocks_with(self, accepted: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield this worker's values and `of_peer`, whole or in blocks; both may be written to."""
+        vector = self._vector
+        if not self._stays_encoded:
+            yield vector.values, accepted
+            return
+        columns = map(vector.blocks, (vector.values, self.payload, accepted))
+        for mine, decoded, theirs in zip(*columns, strict=True):
+            yield mine, theirs.sub_(decoded).add_(mine)
+
+    @as_one_call
+    def _rebased(self, accepted: Tensor) -> Tensor:
+        values = new_like(self._vector.values)
+        blocks = zip(self._vector.blocks(values), self.blocks_with(accepted), strict=True)
+        for out, (_, theirs) in blocks:
+            out.copy_(theirs)
+        return values
 
 
 @as_one_call

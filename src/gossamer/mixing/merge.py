@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
-from gossamer.training.layout import BLOCK_VALUES, blocks_of, new_like
+from gossamer.training.layout import BLOCK_VALUES, blocks_of, new_like, temporary
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -40,9 +40,9 @@ def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     if len(values) == 1:
         return out.copy_(values[0])
     for mean, first, second, *others in blocks_of(out, *values):
-        total = second - first
+        total = torch.sub(second, first, out=temporary(first))
         for other in others:
-            total.add_(other - first)
+            total.add_(torch.sub(other, first, out=temporary(first, 1)))
         # Halving gives the same bits either way, and a division takes twice as long.
         torch.add(total.div_(len(values)) if others else total.mul_(0.5), first, out=mean)
     return out
@@ -80,7 +80,7 @@ def weighted_average(
     for mean, first, *others in blocks_of(out, *vectors):
         difference = torch.zeros_like(first)
         for other, share in zip(others, shares[1:], strict=True):
-            difference.add_(other - first, alpha=share)
+            difference.add_(torch.sub(other, first, out=temporary(first)), alpha=share)
         torch.add(difference.div_(sum(shares)), first, out=mean)
     return out
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import fnmatch
+import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +19,7 @@ from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 
 # A few blocks fit a core's cache. Smaller ones would pass the GIL around more often, and from 1 MiB
-# on each temporary would get fresh pages (`return_freed_memory`).
+# on a block's new memory would be fresh pages (`return_freed_memory`).
 BLOCK_VALUES = 7 << 15
 # Each operation on a sharded block is a message to all ranks, and should have work for all. On a
 # device it is a kernel launch.
@@ -243,11 +244,17 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     """Write `values`, as `gather` gave them, back to their slices of `flat`."""
     if flat.is_meta:
         return
-    start = 0
-    for piece in slices:
-        stop = start + piece.stop - piece.start
-        flat[piece].copy_(values[start:stop])
-        start = stop
+    for piece, part in pieces_in(slices, values):
+        flat[piece].copy_(part)
+
+
+def subtract_from_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> Tensor:
+    """Overwrite `values` with `gather(flat, slices) - values`, and return them."""
+    if not has_blocks(values):  # few operations count for more than a copy
+        return torch.sub(gather(flat, slices), values, out=values)
+    for piece, part in pieces_in(slices, values):
+        torch.sub(flat[piece], part, out=part)
+    return values
 
 
 def has_blocks(vector: Tensor) -> bool:
@@ -270,3 +277,31 @@ def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     for blocks in zip(*(torch.split(vector, size) for vector in vectors), strict=True):
         yield blocks
         beat()
+
+
+def temporary(block: Tensor, number: int = 0) -> Tensor | None:
+    """Return memory like a block, for `out=`; None where PyTorch should allocate it.
+
+    It is this thread's same memory for each `number`, so use it up before calling other code.
+    glibc would give each block other memory, which is not in the cache and fragments the heap.
+    """
+    is_long = BLOCK_VALUES // 4 < block.numel() <= BLOCK_VALUES
+    if not is_long or type(block) is not Tensor or not block.is_cpu or block.dim() != 1:
+        return None
+    memory = _temporary(threading.get_ident(), number, block.dtype, BLOCK_VALUES)
+    return memory if block.numel() == BLOCK_VALUES else memory[: block.numel()]
+
+
+@lru_cache(maxsize=8)
+def _temporary(thread: int, number: int, dtype: torch.dtype, numel: int) -> Tensor:
+    with torch.inference_mode(False):  # or it could not be written to outside of a user's block
+        return torch.empty(numel, dtype=dtype, device="cpu")
+
+
+def pieces_in(slices: Sequence[slice], gathered: Tensor) -> Iterator[tuple[slice, Tensor]]:
+    """Yield each slice with its view of a vector that `gather` has made of them."""
+    start = 0
+    for piece in slices:
+        stop = start + piece.stop - piece.start
+        yield piece, gathered[start:stop]
+        start = stop

@@ -27,7 +27,7 @@ from gossamer.comm.syncers.shards import (
     in_charge,
 )
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter
+from gossamer.training.layout import gather, scatter, subtract_from_
 
 _SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
 
@@ -233,11 +233,14 @@ class LearnerFragments:
         self._settle(part, merged, int(state.steps[p]), int(state.tokens[p]), state.train_s)
 
     def _write(self, part: Fragment, values: Tensor, sent: Tensor | None = None) -> None:
-        """Write an update to the anchor, and with the progress since `sent` to the parameters."""
+        """Write an update to the anchor, and with the progress since `sent` to the parameters.
+
+        `sent` is overwritten.
+        """
         parameters = self.ctx.replica.parameters
         scatter(self.state.anchor, part.slices, values)
         if sent is not None and not values.is_meta:
-            values = gather(parameters, part.slices).sub_(sent).add_(values)
+            values = subtract_from_(parameters, part.slices, sent).add_(values)
         if self.rule.blend:
             values = values.lerp(gather(parameters, part.slices), self.rule.blend)
         scatter(parameters, part.slices, values)

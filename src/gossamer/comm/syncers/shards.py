@@ -45,7 +45,7 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter
+from gossamer.training.layout import gather, scatter, subtract_from_
 
 LEARNERS_MAX = 127
 """Learners of syncers that divide them: the note of a letter has two numbers for each."""
@@ -101,7 +101,7 @@ def _pulled(ctx: LetterContext, part: Fragment, received: Tensor, now: Tensor) -
     """Return the payload of `answer_pull`."""
     values = gather(now, part.slices)
     if not ctx.encoding.is_exact and not values.is_meta:
-        values = gather(received, part.slices).sub_(values)
+        values = subtract_from_(received, part.slices, values)
     check_finite(ctx, values, "fragment")
     return ctx.encoding.posted(str(part.index), values)
 
@@ -165,10 +165,7 @@ class ByFragment:
     async def _outer_gradient(self, part: Fragment, given: Tensor) -> Tensor:
         if given.is_meta or not self._ctx.encoding.is_exact:  # see `answer_pull`
             return given
-        point = self._state.point
-        return await self._ctx.compute(
-            lambda: torch.sub(gather(point, part.slices), given, out=given)
-        )
+        return await self._ctx.compute(subtract_from_, self._state.point, part.slices, given)
 
     def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
         """Return whether a fragment is lost, or is from an old copy of the syncer's disk.
