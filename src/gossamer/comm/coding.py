@@ -210,7 +210,7 @@ class EncodedVector:
         """
         codec = self._block_codec
         if codec is None:
-            return (block for (block,) in blocks_of(source))
+            return (block for (block,) in blocks_of(gathered(source)))
         if self.is_encoded(source):
             return codec.decode_pieces(source, self.values, writes=False)
         return iter(codec.pieces_of(source))
@@ -312,7 +312,7 @@ class EncodedVector:
     def _taken_blocks(self, result: Tensor) -> Iterator[Tensor]:
         if (codec := self._block_codec) is not None and self.is_encoded(result):
             return codec.decode_pieces(result, self.values, writes=True)
-        return (own.copy_(block) for own, block in blocks_of(self.values, result))
+        return (own.copy_(block) for own, block in blocks_of(self.values, gathered(result)))
 
     def average(
         self,
