@@ -82,8 +82,9 @@ def _sum_of_words(values: Tensor, offset: int = 0) -> int:
 
 @on_ranks
 def _sum_of_runs(group: ShardGroup, values: LocalShard) -> int:
-    runs, size = values.placement.runs(group.rank), values.local.element_size()
-    return sum(_sum_of_words(values.local[own], whole.start * size) for whole, own in runs)
+    size = values.local.element_size()
+    runs = values.placement.shifted_runs(group.rank, max(8 // size, 1))
+    return sum(_sum_of_words(values.local[own], start * size) for start, own in runs)
 
 
 def check_alike(payload: Tensor, like: Tensor) -> None:

@@ -20,8 +20,8 @@ from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
-from gossamer.utils.tensors import as_one_call
 
 
 async def exchange(
@@ -95,7 +95,6 @@ async def _refusal(transfer: Transfer, receiving: _Receiving) -> CommError | Non
     return None
 
 
-@as_one_call
 def add_differences_(
     values: Tensor, received: Mapping[int, Tensor], weights: Sequence[tuple[int, float]]
 ) -> None:
@@ -107,9 +106,13 @@ def add_differences_(
     if values.is_meta:  # nothing to compute, and torch works out shapes at length
         return
     here = [(received[peer], weight) for peer, weight in weights if peer in received]
-    if not here:
-        return
-    vectors, (first, *others) = zip(*here, strict=True)
+    if here:
+        _add_differences_(values, *zip(*here, strict=True))
+
+
+@elementwise()
+def _add_differences_(values: Tensor, vectors: Sequence[Tensor], weights: Sequence[float]) -> None:
+    first, *others = weights
     for mine, theirs, *more in blocks_of(values, *vectors):
         total = torch.sub(theirs, mine, out=temporary(mine)).mul_(first)
         for other, weight in zip(more, others, strict=True):

@@ -14,8 +14,9 @@ from gossamer.comm.manifest import round_as_sent_
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.comm.shown import non_finite
 from gossamer.outer.nesterov import nesterov_step_
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
-from gossamer.utils.tensors import as_one_call, is_finite
+from gossamer.utils.tensors import is_finite
 
 
 async def outer_gradient(ctx: Context, start: Tensor) -> Tensor:
@@ -81,7 +82,7 @@ async def outer_step(
     )
 
 
-@as_one_call
+@elementwise(all)
 def _subtract(start: Tensor, end: Tensor, out: Tensor) -> bool:
     """Write `start - end` to `out`; stop and return False at a value that is not finite."""
     if out.is_meta:  # nothing to compute, and torch works out shapes at length

@@ -9,6 +9,7 @@ from gossamer.comm.context import Context, Read, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
 from gossamer.mixing.matchings import partner_of, random_matching
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import as_one_call
 
@@ -94,7 +95,7 @@ async def _exchange(
     return theirs
 
 
-@as_one_call
+@elementwise()
 def average_(values: Tensor, theirs: Tensor) -> None:
     """Write `(x + y) / 2` to `values`; both ends get the same bits."""
     if not values.is_meta:  # nothing to compute, and torch works out shapes at length

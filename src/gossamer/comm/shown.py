@@ -12,6 +12,7 @@ from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, new_like
 from gossamer.utils.tensors import as_one_call, is_finite
 
@@ -139,7 +140,7 @@ class PeerView:
         return values
 
 
-@as_one_call
+@elementwise()
 def _rebase_(values: Tensor, old: Tensor, new: Tensor) -> None:
     for block, of_old, of_new in blocks_of(values, old, new):
         block.sub_(of_old).add_(of_new)

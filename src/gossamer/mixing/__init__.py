@@ -7,5 +7,5 @@
 - `fragments`, `schedule`: the parts of a model, and when each is due.
 - `subsets`: the tensors that a partial mix takes.
 
-May import `training`, `settings`, `utils` and `errors`.
+May import `training`, `sharding`, `settings`, `utils` and `errors`.
 """

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
+from gossamer.sharding import elementwise
 from gossamer.training.layout import BLOCK_VALUES, blocks_of, new_like, temporary
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
@@ -22,7 +23,6 @@ CANCELLED = 1e-6
 """A mean direction shorter than this has none: the weighted average is taken instead."""
 
 
-@as_one_call
 def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     """Return the mean of equal-shaped tensors, in `out` or a tensor of its own.
 
@@ -39,13 +39,18 @@ def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         return out
     if len(values) == 1:
         return out.copy_(values[0])
+    _write_mean(out, values)
+    return out
+
+
+@elementwise()
+def _write_mean(out: Tensor, values: Sequence[Tensor]) -> None:
     for mean, first, second, *others in blocks_of(out, *values):
         total = torch.sub(second, first, out=temporary(first))
         for other in others:
             total.add_(torch.sub(other, first, out=temporary(first, 1)))
         # Halving gives the same bits either way, and a division takes twice as long.
         torch.add(total.div_(len(values)) if others else total.mul_(0.5), first, out=mean)
-    return out
 
 
 def token_weight(tokens: float, steps: int) -> float:
@@ -55,7 +60,6 @@ def token_weight(tokens: float, steps: int) -> float:
     return tokens * (tokens / steps) if steps else 0.0
 
 
-@as_one_call
 def weighted_average(
     vectors: Sequence[Tensor], weights: Sequence[float], out: Tensor | None = None
 ) -> Tensor:
@@ -77,12 +81,17 @@ def weighted_average(
         return out
     if len(vectors) == 1:
         return out.copy_(vectors[0])
+    _write_weighted(out, vectors, shares)
+    return out
+
+
+@elementwise()
+def _write_weighted(out: Tensor, vectors: Sequence[Tensor], shares: Sequence[float]) -> None:
     for mean, first, *others in blocks_of(out, *vectors):
         difference = torch.zeros_like(first)
         for other, share in zip(others, shares[1:], strict=True):
             difference.add_(torch.sub(other, first, out=temporary(first)), alpha=share)
         torch.add(difference.div_(sum(shares)), first, out=mean)
-    return out
 
 
 @as_one_call

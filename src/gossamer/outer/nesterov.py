@@ -8,13 +8,12 @@ import torch
 from torch import Tensor
 
 from gossamer.outer.fused import fused_add_
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
 from gossamer.utils.profiling import profiled
-from gossamer.utils.tensors import as_one_call
 
 
 @profiled("outer_step")
-@as_one_call
 def nesterov_step_(
     point: Tensor,
     velocity: Tensor,
@@ -44,9 +43,16 @@ def nesterov_step_(
     for piece in frozen:
         if float(torch.linalg.vector_norm(delta[piece])) == 0:
             velocity[piece].zero_()
-    add_ = fused_add_ if portable else _add_
     copies = () if copy_to is None else (copy_to,)
-    for z, v, d, *others in blocks_of(point, velocity, delta, *copies):
+    _step_((point, velocity, delta, *copies), learning_rate, momentum, portable=portable)
+
+
+@elementwise()
+def _step_(
+    vectors: Sequence[Tensor], learning_rate: float, momentum: float, *, portable: bool
+) -> None:
+    add_ = fused_add_ if portable else _add_
+    for z, v, d, *others in blocks_of(*vectors):
         v.mul_(momentum).add_(d)
         add_(z, d, -learning_rate)
         add_(z, v, -learning_rate * momentum)

@@ -5,13 +5,24 @@ values. Each operation on a handle is sent to all ranks, and each does it on its
 site has one lease, one vote and one view, and no process holds the whole model.
 
 `placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
-has the handle with its operations. `crc` sums up bytes that lie on several ranks.
+has the handle with its operations. `elementwise` makes one command of a whole function. `channels`
+carry the commands, and `crc` sums up bytes that lie on several ranks.
 May import `errors` and `utils`.
 """
 
+from gossamer.sharding.elementwise import elementwise
 from gossamer.sharding.group import LocalShard, ShardGroup, ShardJob, on_ranks
 from gossamer.sharding.placement import Placement
-from gossamer.sharding.tensor import ShardedTensor, adopted, call, gathered, new_sharded, placed
+from gossamer.sharding.tensor import (
+    ShardedTensor,
+    adopted,
+    call,
+    copy_all,
+    gathered,
+    new_sharded,
+    placed,
+    posted,
+)
 
 __all__ = [
     "LocalShard",
@@ -21,8 +32,11 @@ __all__ = [
     "ShardedTensor",
     "adopted",
     "call",
+    "copy_all",
+    "elementwise",
     "gathered",
     "new_sharded",
     "on_ranks",
     "placed",
+    "posted",
 ]

@@ -1,8 +1,14 @@
 """The ranks of a site as one machine: the first calls a function, and all of them run it.
 
-A call is a line of JSON to each rank, and a line back. Calls are serial, so operations take effect
-in the order in which rank 0 has made them. Only `ShardGroup.move` communicates within a
-call, and it allocates nothing on the host: a function that fails on one rank leaves none waiting.
+A command is a line of JSON to each rank (`channels`). Ranks obey in the order in which rank 0 has
+commanded. They answer a `call`; after a `post` rank 0 does its own part and goes on. A rank on
+which a posted command fails obeys no more, and answers each call with that failure.
+
+Ranks exchange values only in a `transfer`. It begins when all earlier commands have succeeded,
+and allocates nothing on the host: a function that fails on one rank leaves none waiting.
+
+On a GPU each rank obeys on a stream of its own, and a command ends when that stream has done it. So
+it never waits for training, and other threads may use its results at once.
 """
 
 from __future__ import annotations
@@ -17,22 +23,25 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
 import gossamer.errors
 from gossamer.errors import GossamerError, RunFailed
+from gossamer.sharding.channels import Channel, connect_channels
 from gossamer.sharding.placement import Placement
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.heartbeat import beat, listening
+from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
 _LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving
-_FRAME_BYTES = 1024  # most lines fit; the rest of a longer one follows
+_CALL, _POST = "?", "!"  # a command's first character
 _LINE, _VALUES = 0, 1  # gloo's tags
 _POLL_S, _POLL_MAX_S = 0.001, 0.05
 _EXPECTED = (
@@ -42,6 +51,7 @@ _EXPECTED = (
     RuntimeError,
     ValueError,
 )  # of values and machines
+_ADVICE = "Start the whole site again, as `torchrun --max-restarts` does, and it rejoins"
 _FUNCTIONS: dict[str, Callable[..., Any]] = {}
 
 
@@ -82,13 +92,13 @@ class OnFirstRank:
     values: Tensor
 
 
-@runtime_checkable
-class Handle(Protocol):
+class Handle:
     """An argument that stands for stored values."""
 
     @property
     def reference(self) -> tuple[int, int, int]:
         """Return the key of the values, and the first and the end of their elements."""
+        raise NotImplementedError
 
 
 class ShardGroup:
@@ -98,7 +108,7 @@ class ShardGroup:
         backend: a gloo group of the site's ranks, which nothing else uses.
 
     Attributes:
-        device: where this rank's new tensors are made.
+        num_calls, num_posts: on rank 0, the commands so far with and without a wait, but for ticks.
         kept: for functions that keep something on a rank between calls; `close` is called on
             values that have it when the group ends.
     """
@@ -106,17 +116,21 @@ class ShardGroup:
     def __init__(self, backend: Any) -> None:
         self.rank: int = backend.rank()
         self.size: int = backend.size()
-        self.device = torch.device("cpu")
+        self.num_calls = self.num_posts = 0
+        self._device = torch.device("cpu")
+        self._stream: Any = None
         self.kept: dict[str, Any] = {}
         self._backend = backend
+        self._channels: dict[int, Channel] = {}  # from the first command on
+        self._has_posted = False  # since the last call
         self._shards: dict[int, LocalShard] = {}
         self._keys = itertools.count(1)  # of results; those of `store` are negative
         self._own_keys = itertools.count(-1, -1)
         self._released = deque[int]()  # the garbage collector adds to it, in any thread
         self._jobs: dict[int, Future[Any]] = {}
         self._beats = Counter[int]()  # of each job
-        self._num_calls = 0  # that a rank other than the first has served
-        self._lock = threading.Lock()
+        self._num_served = 0  # commands, on a rank other than the first
+        self._lock = threading.RLock()
         self._closing = threading.Event()
         self._failure: RunFailed | None = None
         serve = self._serve if self.rank else self._tick
@@ -125,22 +139,38 @@ class ShardGroup:
 
     # ------------------------------------------------------------------------------- on every rank
 
+    @property
+    def device(self) -> torch.device:
+        """Where this rank's new tensors are made."""
+        return self._device
+
+    @device.setter
+    def device(self, device: torch.device) -> None:
+        self._device = device
+        self._stream = new_stream(device)
+
     def store(self, shard: LocalShard) -> Stored:
-        """Keep a shard. All ranks call this in the same order, and meet before it is used."""
+        """Keep a shard. All ranks call this in the same order; see `hand_over`."""
+        if self._stream is None:  # the vectors may be on the host, and the model's tensors not
+            self._stream = new_stream(shard.local.device)
         key = next(self._own_keys)
         self._shards[key] = shard
         return Stored(key, shard)
+
+    def hand_over(self) -> None:
+        """Finish this thread's work on stored shards. All ranks do so and meet before their use."""
+        if self._stream is not None:
+            finish_queued(self._stream.device)
 
     def shard(self, reference: Sequence[int]) -> LocalShard:
         """Return this rank's part of a `Handle.reference`; a view."""
         key, start, stop = reference
         placement, local = self._shards[key]
-        part = placement.within(start, stop)
-        first = placement.within(0, start).local_numel(self.rank) if start else 0
-        return LocalShard(part, local[first : first + part.local_numel(self.rank)])
+        own = placement.local_range(self.rank, start, stop)
+        return LocalShard(placement.within(start, stop), local[own])
 
     def move(self, source: LocalShard, target: LocalShard) -> None:
-        """Copy values of one type to another placement; only within a call, on all ranks."""
+        """Do this rank's part of a `transfer`."""
         read = written = 0
         transfers, staged = [], []
         with self._ranks_alive():
@@ -167,8 +197,8 @@ class ShardGroup:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
         self._closing.set()
         seen = None
-        while self._thread.is_alive() and seen != self._num_calls:  # or the first rank is frozen
-            seen = self._num_calls
+        while self._thread.is_alive() and seen != self._num_served:  # or the first rank is frozen
+            seen = self._num_served
             self._thread.join(timeout=_LAST_TICKS * TICK_S)
         for value in self.kept.values():
             getattr(value, "close", lambda: None)()
@@ -188,11 +218,36 @@ class ShardGroup:
             `Stored` if the function returns a `LocalShard`; `gossamer.sharding.call` makes a handle
             of it. Otherwise the list of the ranks' results, which are JSON or small tensors.
 
-        Raises the error of the first rank that has one, and `RunFailed` if a rank has ended.
+        Raises the error of the first rank that has one, and `RunFailed` if a rank has ended or
+        has failed in a posted command.
         """
+        self.num_calls += 1
+        return self._command(_CALL, function, args)
+
+    def post(self, function: Callable[..., Any], *args: Any) -> Stored | None:
+        """Run a function as `call` does, without waiting for the other ranks or their results.
+
+        An error on one of them ends the site: the next call raises `RunFailed`, which names it.
+        """
+        self.num_posts += 1
+        result = self._command(_POST, function, args)
+        return result if isinstance(result, Stored) else None
+
+    def finish(self) -> None:
+        """Wait until all ranks have done the commands that were posted. Raises `RunFailed`."""
+        if self._has_posted:
+            self.call(_nothing)
+
+    def transfer(self, pairs: Sequence[tuple[Handle | OnFirstRank, Handle | OnFirstRank]]) -> None:
+        """Copy each source to its target, which has the same type and any placement."""
+        with self._lock:
+            self.finish()
+            self.call(_move, pairs)
+
+    def _command(self, kind: str, function: Callable[..., Any], args: Sequence[Any]) -> Any:
         plain: list[Tensor] = []
 
-        def encoded(value: object) -> dict[str, Any]:
+        def encoded(value: object) -> Any:
             if not isinstance(value, OnFirstRank):
                 return _encoded(value)
             plain.append(value.values)
@@ -202,67 +257,96 @@ class ShardGroup:
         with self._lock:
             key = next(self._keys)
             released = [self._released.popleft() for _ in range(len(self._released))]
-            line = f'["{_name_of(function)}",{key},{released},{arguments}]'
-            for rank in range(1, self.size):
-                self._send(line, rank)
+            line = f'{kind}["{_name_of(function)}",{key},{released},{arguments}]'
+            self._has_posted |= kind == _POST
+            self._send(line)
             try:
                 result = self._run(line, plain)
-            except BaseException:  # unread replies would be taken for those of the next call
-                self._replies(key, has_failed=True)
+            except BaseException:
+                self.release(key)
+                if kind == _CALL:  # unread replies would be taken for those of the next call
+                    self._replies(key, has_failed=True)
                 raise
-            replies = self._replies(key, has_failed=False)
+            replies = self._replies(key, has_failed=False) if kind == _CALL else []
         if isinstance(result, LocalShard):
             return Stored(key, result)
         return [result, *replies]
 
     def _replies(self, key: int, *, has_failed: bool) -> list[Any]:
         """Return the other ranks' results of a call; raise their first error unless it has one."""
-        replies = [self._decoded(self._receive(rank)) for rank in range(1, self.size)]
+        replies = [self._decoded(line) for line in self._receive()]
+        if failures := [reply["failure"] for reply in replies if "failure" in reply]:
+            self._failure = RunFailed(failures[0])
+            raise self._failure
+        self._has_posted = False
         if any(reply["left"] for reply in replies):
             self._failure = _ended("it has left the run")
         errors = [reply["error"] for reply in replies if "error" in reply]
-        if errors or has_failed:
-            self.release(key)
         if errors and not has_failed:
+            self.release(key)
             raise _raisable(*errors[0])
         return [reply.get("result") for reply in replies]
 
     def start(self, function: Callable[..., Any], *args: Any) -> ShardJob:
         """Begin an `on_ranks` function in a new thread of each rank; for arguments see `call`.
 
-        It is for long work of each rank alone, and must not `move` or return a `LocalShard`.
+        It is for long work of each rank alone, and must not return a `LocalShard`.
         """
         number = next(self._keys)
-        self.call(_begin_job, number, _name_of(function), args)
+        self.post(_begin_job, number, _name_of(function), args)
         return ShardJob(self, number)
 
     def release(self, key: int) -> None:
-        """Let the ranks drop stored values, before the next call."""
+        """Let the ranks drop stored values, before the next command."""
         self._released.append(key)
 
     def _tick(self) -> None:
         with suppress(RunFailed):  # whoever calls next is told
+            with self._lock, self._ranks_alive():
+                self._connected()
             while not self._closing.wait(TICK_S):
-                self.call(_nothing)
+                self._command(_CALL, _nothing, ())
         with self._lock:
-            for rank in range(1, self.size):
-                with suppress(RuntimeError):  # that one has ended, and the others still wait
-                    self._backend.send([_frame(b"")], rank, _LINE).wait()
+            for channel in self._channels.values():
+                with suppress(OSError, RuntimeError):  # that one has ended; the others still wait
+                    channel.send(b"")
             self._failure = self._failure or _ended("its rank 0 has left the run")
-            self._backend = None
+            self._disconnect()
 
     # --------------------------------------------------------------------------- on the other ranks
 
     def _serve(self) -> None:
         use_share_of_cores()
         idle = 0  # ticks in a row since `close`
-        with suppress(RunFailed):  # the user's thread notices that in its own group
-            while line := self._receive(0):
-                self._num_calls += 1
-                is_tick = line.startswith(f'["{_name_of(_nothing)}"')
-                idle = idle + 1 if is_tick and self._closing.is_set() else 0
-                self._answer(line, leaves=idle >= _LAST_TICKS)
-        self._backend = None
+        tick = f'{_CALL}["{_name_of(_nothing)}"'
+        lines = iter(lambda: self._receive()[0], "")
+        try:
+            with suppress(RunFailed):  # the user's thread notices that in its own group
+                for line in lines:
+                    self._num_served += 1
+                    idle = idle + 1 if line.startswith(tick) and self._closing.is_set() else 0
+                    if line.startswith(_CALL):
+                        self._answer(line, leaves=idle >= _LAST_TICKS)
+                    else:
+                        self._obey(line, lines)
+        finally:
+            self._disconnect()
+
+    def _obey(self, line: str, later: Iterator[str]) -> None:
+        """Run a posted command. If it fails, answer all `later` calls with that."""
+        with suppress(*_EXPECTED):
+            try:
+                self._run(line)
+            except BaseException as error:
+                name = json.loads(line[1:])[0]
+                failure = (
+                    f"rank {self.rank} of this site has failed in {name}: {type(error).__name__}: "
+                    f"{error}. {_ADVICE}"
+                )
+                for each in later:
+                    if each.startswith(_CALL):
+                        self._send(json.dumps({"failure": failure}))
+                raise
 
     def _answer(self, line: str, *, leaves: bool) -> None:
         """Run a call, and reply. After an error that nobody expects, this rank serves no more."""
@@ -276,7 +360,7 @@ class ShardGroup:
             reply = {"left": True, "error": self._described(error)}
             raise
         finally:
-            self._send(json.dumps(reply, default=_encoded), 0)
+            self._send(json.dumps(reply, default=_encoded))
 
     def _described(self, error: BaseException) -> tuple[list[str], str]:
         kinds = [kind.__name__ for kind in type(error).__mro__]
@@ -285,10 +369,10 @@ class ShardGroup:
     # -------------------------------------------------------------------------------------- helpers
 
     def _run(self, line: str, plain: Sequence[Tensor] = ()) -> Any:
-        name, key, released, args = self._decoded(line, plain)
+        name, key, released, args = self._decoded(line[1:], plain)
         for each in released:
             self._shards.pop(each, None)
-        with torch.no_grad():
+        with torch.no_grad(), on_stream(self._stream):
             result = _function(name)(self, *args)
         if isinstance(result, LocalShard):
             self._shards[key] = result
@@ -313,24 +397,27 @@ class ShardGroup:
 
         return json.loads(line, object_hook=decode)
 
-    def _send(self, line: str, rank: int) -> None:
-        data = line.encode()
-        with self._ranks_alive():
-            self._backend.send([_frame(data)], rank, _LINE).wait()
-            if rest := bytearray(data[_FRAME_BYTES:]):
-                self._backend.send([torch.frombuffer(rest, dtype=torch.uint8)], rank, _LINE).wait()
+    def _connected(self) -> dict[int, Channel]:
+        if not self._channels and self.size > 1:
+            self._channels = connect_channels(self._backend, _LINE)
+        return self._channels
 
-    def _receive(self, rank: int) -> str:
-        def read(num_bytes: int) -> bytearray:
-            data = bytearray(num_bytes)
-            self._backend.recv([torch.frombuffer(data, dtype=torch.uint8)], rank, _LINE).wait()
-            return data
+    def _disconnect(self) -> None:
+        for channel in self._channels.values():
+            channel.close()
+        self._channels = {}
+        self._backend = None
 
+    def _send(self, line: str) -> None:
+        """Send a line on each of this rank's channels."""
         with self._ranks_alive():
-            frame = read(8 + _FRAME_BYTES)
-            length = int.from_bytes(frame[:8], "little")
-            rest = read(length - _FRAME_BYTES) if length > _FRAME_BYTES else b""
-        return (frame[8 : 8 + length] + rest).decode()
+            for channel in self._connected().values():
+                channel.send(line.encode())
+
+    def _receive(self) -> list[str]:
+        """Return a line from each of this rank's channels."""
+        with self._ranks_alive():
+            return [channel.receive().decode() for channel in self._connected().values()]
 
     @contextmanager
     def _ranks_alive(self) -> Iterator[None]:
@@ -339,7 +426,7 @@ class ShardGroup:
             raise RunFailed(str(self._failure))
         try:
             yield
-        except RuntimeError as error:
+        except (OSError, RuntimeError) as error:
             self._failure = _ended(str(error))
             raise self._failure from error
 
@@ -382,13 +469,19 @@ def _nothing(group: ShardGroup) -> None:
 
 
 @on_ranks
+def _move(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
+    for source, target in pairs:
+        group.move(source, target)
+
+
+@on_ranks
 def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> None:
     function, done = _function(name), Future[Any]()
     group._jobs[number] = done
 
     def run() -> None:
         try:
-            with listening(lambda: group._beats.update([number])):
+            with listening(lambda: group._beats.update([number])), on_stream(group._stream):
                 result = function(group, *args)
             done.set_result(result)
         except _EXPECTED as error:
@@ -411,13 +504,7 @@ def _job_result(group: ShardGroup, number: int) -> Any:
     return group._jobs.pop(number).result()
 
 
-def _frame(data: bytes) -> Tensor:
-    """Return the length of a line and its beginning, in a tensor of fixed size."""
-    frame = len(data).to_bytes(8, "little") + data[:_FRAME_BYTES].ljust(_FRAME_BYTES)
-    return torch.frombuffer(bytearray(frame), dtype=torch.uint8)
-
-
-def _encoded(value: object) -> dict[str, Any]:
+def _encoded(value: object) -> Any:
     """Return the JSON of an argument or result that is none itself."""
     if isinstance(value, Handle):
         return {"$shard": value.reference}
@@ -427,6 +514,8 @@ def _encoded(value: object) -> dict[str, Any]:
         return {"$dtype": str(value).removeprefix("torch.")}
     if isinstance(value, Tensor):
         return {**_encoded(value.dtype), "values": value.tolist()}
+    if isinstance(value, np.generic):
+        return value.item()
     raise TypeError(f"{type(value).__name__} cannot be sent to the ranks of a site")
 
 
@@ -441,7 +530,4 @@ def _raisable(kinds: Sequence[str], text: str) -> Exception:
 
 
 def _ended(cause: str) -> RunFailed:
-    return RunFailed(
-        f"a process of this site has ended: {cause}. Start the whole site again, as "
-        f"`torchrun --max-restarts` does, and it rejoins"
-    )
+    return RunFailed(f"a process of this site has ended: {cause}. {_ADVICE}")

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, wraps
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 Numbers = NDArray[np.int64]
+F = TypeVar("F", bound=Callable[..., Any])
+
+_ANSWERS_MAX = 4096  # that one placement remembers
+_IN_USE: WeakValueDictionary[bytes, Placement] = WeakValueDictionary()  # by their runs
 
 
 def rows_of_rank(shape: Sequence[int], rank: int, num_ranks: int) -> slice:
@@ -20,24 +26,46 @@ def rows_of_rank(shape: Sequence[int], rank: int, num_ranks: int) -> slice:
     return slice(min(rank * each, rows) * width, min((rank + 1) * each, rows) * width)
 
 
+def _remembered(method: F) -> F:
+    """Decorator: a placement keeps the method's answers, as each round asks the same again."""
+
+    @wraps(method)
+    def remembering(self: Placement, *numbers: int) -> Any:
+        answer = self._answers.get((method, numbers))
+        if answer is None:
+            if len(self._answers) >= _ANSWERS_MAX:
+                self._answers.clear()
+            answer = method(self, *numbers)
+            if answer is not self:  # a cycle would outlive its last use
+                self._answers[method, numbers] = answer
+        return answer
+
+    return cast(F, remembering)
+
+
 @dataclass(frozen=True, eq=False)
 class Placement:
     """Runs of consecutive elements, each with its rank; make one with `of`.
 
     A rank keeps its runs one behind the other in one local tensor. So each slice of the whole is a
-    slice of each local tensor.
+    slice of each local tensor. Equal placements are usually one object.
     """
 
     lengths: Numbers
     ranks: Numbers
+    _answers: dict[object, Any] = field(default_factory=dict, init=False, repr=False)
 
     @classmethod
     def of(cls, lengths: ArrayLike, ranks: ArrayLike) -> Placement:
         """Return these runs without empty ones, and with neighbours of one rank joined."""
         sizes, owners = np.asarray(lengths, np.int64), np.asarray(ranks, np.int64)
+        if (known := _IN_USE.get(sizes.tobytes() + owners.tobytes())) is not None:
+            return known
         sizes, owners = sizes[sizes > 0], owners[sizes > 0]
         firsts = np.flatnonzero(np.diff(owners, prepend=-1))
-        return cls(np.add.reduceat(sizes, firsts) if len(sizes) else sizes, owners[firsts])
+        sizes = np.add.reduceat(sizes, firsts) if len(sizes) else sizes
+        runs = sizes.tobytes() + owners[firsts].tobytes()
+        return _IN_USE.setdefault(runs, cls(*np.frombuffer(runs, np.int64).reshape(2, len(sizes))))
 
     @classmethod
     def by_rows(cls, shape: Sequence[int], num_ranks: int) -> Placement:
@@ -66,13 +94,36 @@ class Placement:
         """The first element of each run, and the end of the last."""
         return np.concatenate([[0], np.cumsum(self.lengths)]).astype(np.int64)
 
-    @property
+    @cached_property
     def numel(self) -> int:
         return int(self.edges[-1])
 
+    @_remembered
     def local_numel(self, rank: int) -> int:
         """Return how many elements a rank has."""
         return int(self.lengths[self.ranks == rank].sum())
+
+    @_remembered
+    def local_range(self, rank: int, start: int, stop: int) -> slice:
+        """Return where a rank's elements from `start` to `stop` lie in its local tensor."""
+        own = self.ranks == rank
+        firsts, lengths = self.edges[:-1][own], self.lengths[own]
+        return slice(*(int((edge - firsts).clip(0, lengths).sum()) for edge in (start, stop)))
+
+    @_remembered
+    def shifted_runs(self, rank: int, period: int) -> list[tuple[int, slice]]:
+        """Return the fewest slices of a rank's local tensor that keep positions modulo `period`.
+
+        Each comes with the position of its first element in the whole.
+        """
+        found: list[tuple[int, slice]] = []
+        for whole, own in self.runs(rank):
+            start, first = whole.start, own.start
+            if found and (found[-1][0] - found[-1][1].start - start + first) % period == 0:
+                start, before = found.pop()
+                first = before.start
+            found.append((start, slice(first, own.stop)))
+        return found
 
     def runs(self, rank: int) -> Iterator[tuple[slice, slice]]:
         """Yield each run of a rank: where it lies in the whole, and in the local tensor."""
@@ -83,6 +134,7 @@ class Placement:
             yield slice(start, start + length), slice(local, local + length)
             local += length
 
+    @_remembered
     def within(self, start: int, stop: int) -> Placement:
         """Return the placement of the elements from `start` to `stop`."""
         if (start, stop) == (0, self.numel):
@@ -92,17 +144,21 @@ class Placement:
         edges = self.edges[first : last + 1].clip(start, stop)
         return Placement.of(np.diff(edges), self.ranks[first:last])
 
+    @_remembered
     def aligned(self, block: int) -> Placement:
         """Return the nearest placement in which no block of so many elements has two ranks."""
         edges = np.minimum(-(-self.edges // block) * block, self.numel)
         return Placement.of(np.diff(edges), self.ranks)
 
+    @_remembered
     def for_ranks(self, num_ranks: int, wanted: int) -> Placement:
         """Return the corresponding placement in a site of `wanted` ranks, from one of `num_ranks`.
 
         The r-th of n ranks has about the r-th n-th of each tensor, whatever n is.
         """
-        if wanted <= num_ranks:
+        if wanted == num_ranks:
+            return self
+        if wanted < num_ranks:
             return Placement.of(self.lengths, self.ranks * wanted // num_ranks)
         pieces = -(-wanted // num_ranks)
         cuts = self.lengths[:, None] * np.arange(pieces + 1) // pieces

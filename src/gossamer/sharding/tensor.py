@@ -1,8 +1,9 @@
 """The handle of a sharded tensor, and PyTorch's operations on it.
 
 Views cost nothing. Pointwise operations, `cat` and reductions of all elements run on the ranks,
-after operands with another placement were moved. Plain tensors may be operands too. Any other
-operation gathers its operands in rank 0, with a warning if they are large.
+after operands with another placement were moved; rank 0 waits only for moves and reductions. Plain
+tensors may be operands too. Any other operation gathers its operands in rank 0, with a warning if
+they are large.
 """
 
 from __future__ import annotations
@@ -14,14 +15,16 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, Self
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
-from gossamer.sharding.group import LocalShard, OnFirstRank, ShardGroup, Stored, on_ranks
+from gossamer.sharding.group import Handle, LocalShard, OnFirstRank, ShardGroup, Stored, on_ranks
 from gossamer.sharding.placement import Placement
+from gossamer.utils.tensors import raw_bytes
 
 FEW_VALUES = 2048  # a new tensor of fewer, such as flags or counters, is a plain one
 _MANY_VALUES = 1 << 22  # gathering more is worth a warning
@@ -45,10 +48,11 @@ class _Values:
         self.key = stored.key
         self.placement = stored.shard.placement
         self.dtype = stored.shard.local.dtype
+        self.device = stored.shard.local.device
         weakref.finalize(self, group.release, stored.key).atexit = False
 
 
-class ShardedTensor(Tensor):
+class ShardedTensor(Tensor, Handle):
     """A contiguous tensor whose values lie on the ranks of a site; only the first one has it.
 
     Its device is the CPU, wherever the ranks keep their values.
@@ -56,6 +60,7 @@ class ShardedTensor(Tensor):
 
     _values_of: _Values
     _first: int  # its first element in `_values_of`
+    _end: int
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
@@ -63,6 +68,7 @@ class ShardedTensor(Tensor):
         handle = Tensor._make_wrapper_subclass(cls, shape, dtype=values.dtype, device=_HOST)
         handle._values_of = values
         handle._first = first
+        handle._end = first + math.prod(shape)
         return handle
 
     @property
@@ -71,12 +77,27 @@ class ShardedTensor(Tensor):
 
     @property
     def placement(self) -> Placement:
-        return self._values_of.placement.within(self._first, self._first + self.numel())
+        return self._values_of.placement.within(self._first, self._end)
 
     @property
     def reference(self) -> tuple[int, int, int]:
         """See `ShardGroup.shard`."""
-        return self._values_of.key, self._first, self._first + self.numel()
+        return self._values_of.key, self._first, self._end
+
+    def lies_like(self, other: Tensor) -> bool:
+        """Return whether each element of `other` is on the same rank and device as this one's."""
+        return (
+            isinstance(other, ShardedTensor)
+            and other.placement == self.placement
+            and other._values_of.device == self._values_of.device
+        )
+
+    def __getitem__(self, index: Any) -> Tensor:
+        if type(index) is not slice or index.step is not None or self.dim() != 1:
+            return super().__getitem__(index)
+        # The commonest view, in a tenth of the time of PyTorch's way to `_view`.
+        start, stop, _ = index.indices(self._end - self._first)
+        return ShardedTensor(self._values_of, self._first + start, (max(stop - start, 0),))
 
     def tolist(self) -> Any:
         return gathered(self).tolist()
@@ -92,7 +113,7 @@ class ShardedTensor(Tensor):
         args: Sequence[Any] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        named = dict(zip((a.name for a in op._schema.arguments), args, strict=False))
+        named = dict(zip(_argument_names(op), args, strict=False))
         named |= kwargs or {}
         name = op.overloadpacket.__name__
         result: Any = NotImplemented
@@ -117,7 +138,17 @@ def call(
     group: ShardGroup, function: Callable[..., LocalShard | None], *args: Any
 ) -> ShardedTensor:
     """Return a flat handle of the shards that an `on_ranks` function returns on the ranks."""
-    stored: Stored = group.call(function, *args)
+    return _handle(group, group.call(function, *args))
+
+
+def posted(group: ShardGroup, function: Callable[..., LocalShard], *args: Any) -> ShardedTensor:
+    """Return a handle as `call` does, without waiting for the ranks; see `ShardGroup.post`."""
+    stored = group.post(function, *args)
+    assert stored is not None
+    return _handle(group, stored)
+
+
+def _handle(group: ShardGroup, stored: Stored) -> ShardedTensor:
     return ShardedTensor(_Values(group, stored), 0, (stored.shard.placement.numel,))
 
 
@@ -127,14 +158,12 @@ def adopted(group: ShardGroup, shard: LocalShard) -> Tensor:
     All ranks call it, as `ShardGroup.store` says.
     """
     stored = group.store(shard)
-    if group.rank:
-        return shard.local
-    return ShardedTensor(_Values(group, stored), 0, (shard.placement.numel,))
+    return shard.local if group.rank else _handle(group, stored)
 
 
 def new_sharded(group: ShardGroup, placement: Placement, dtype: torch.dtype) -> ShardedTensor:
     """Return a flat tensor without values yet, on each rank's `ShardGroup.device`."""
-    return call(group, _allocate, placement, dtype, None)
+    return posted(group, _allocate, placement, dtype, None)
 
 
 def placed(group: ShardGroup, values: Tensor, placement: Placement) -> ShardedTensor:
@@ -142,7 +171,7 @@ def placed(group: ShardGroup, values: Tensor, placement: Placement) -> ShardedTe
     if isinstance(values, ShardedTensor) and values.placement == placement:
         return values
     target = new_sharded(group, placement, values.dtype)
-    group.call(_move, _argument(values), target)
+    group.transfer([(_argument(values), target)])
     return _reshaped(target, values.shape)
 
 
@@ -151,8 +180,35 @@ def gathered(values: Tensor) -> Tensor:
     if not isinstance(values, ShardedTensor):
         return values
     whole = torch.empty(values.shape, dtype=values.dtype, device="cpu")
-    values.group.call(_move, values, _argument(whole))
+    if whole.numel() > FEW_VALUES:
+        values.group.transfer([(values, _argument(whole))])
+    elif whole.numel():  # few fit into the replies
+        placement = values.placement
+        owners = np.repeat(placement.ranks, placement.lengths * whole.element_size())
+        by_rank = bytes.fromhex("".join(values.group.call(_own_bytes, values)))
+        raw_bytes(whole).numpy()[owners.argsort(kind="stable")] = np.frombuffer(by_rank, np.uint8)
     return whole
+
+
+def copy_all(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    """Copy each source to its target of the same shape; to sharded ones in one command."""
+    sharded: list[tuple[Tensor, ShardedTensor]] = []
+    for source, target in pairs:
+        if isinstance(target, ShardedTensor) and _form(source) == _form(target):
+            sharded.append((source, target))
+        else:
+            target.copy_(source)
+    if not sharded:
+        return
+    group = sharded[0][1].group
+    if all(target.lies_like(source) for source, target in sharded):
+        group.post(_copy, sharded)
+    else:
+        group.transfer([(_argument(source), target) for source, target in sharded])
+
+
+def _form(values: Tensor) -> tuple[torch.Size, torch.dtype]:
+    return values.shape, values.dtype
 
 
 def _reshaped(values: ShardedTensor, shape: Sequence[int]) -> ShardedTensor:
@@ -184,14 +240,28 @@ def _view(op: OpOverload, named: dict[str, Any]) -> Any:
         return ShardedTensor(base._values_of, first, view.shape)
 
     views = op(torch.empty(base.shape, dtype=base.dtype, device="meta"), *others)
-    return tree_map_only(Tensor, handle, views)
+    return handle(views) if isinstance(views, Tensor) else [handle(view) for view in views]
+
+
+@cache
+def _argument_names(op: OpOverload) -> list[str]:
+    return [argument.name for argument in op._schema.arguments]
+
+
+@cache
+def _written_names(op: OpOverload) -> list[str]:
+    return [a.name for a in op._schema.arguments if a.alias_info and a.alias_info.is_write]
 
 
 def _written(op: OpOverload, named: dict[str, Any]) -> list[Any]:
     """Return the arguments that an operation writes to."""
-    arguments = op._schema.arguments
-    names = [a.name for a in arguments if a.alias_info is not None and a.alias_info.is_write]
-    return tree_leaves([named[name] for name in names])
+    values = [named[name] for name in _written_names(op)]
+    return values if all(isinstance(value, Tensor) for value in values) else tree_leaves(values)
+
+
+def _with_tensors(change: Callable[[Tensor], Tensor], named: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of an operation that takes no lists, with each tensor changed."""
+    return {name: change(v) if isinstance(v, Tensor) else v for name, v in named.items()}
 
 
 def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
@@ -214,13 +284,13 @@ def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
     if op is torch.ops.aten.copy_.default and named["src"].shape == like.shape:
         source = named["src"]
         if source.dtype is like.dtype and getattr(source, "placement", None) != placement:
-            group.call(_move, _argument(source), like)  # without a copy between
+            group.transfer([(_argument(source), like)])  # without a copy between
             return like
-    operands = tree_map_only(Tensor, operand, _for_ranks(named))
+    operands = _with_tensors(operand, _for_ranks(named))
     if written:
-        group.call(_apply, str(op), operands, None)
+        group.post(_apply, str(op), operands, None)
         return like
-    return _reshaped(call(group, _apply, str(op), operands, like), like.shape)
+    return _reshaped(posted(group, _apply, str(op), operands, like), like.shape)
 
 
 def _for_ranks(named: dict[str, Any]) -> dict[str, Any]:
@@ -237,7 +307,7 @@ def _new(named: dict[str, Any], value: float | None) -> Tensor:
         return torch.full(shape, value or 0, dtype=dtype, device="cpu")
     else:
         placement = Placement.by_rows(shape, like.group.size)
-    return _reshaped(call(like.group, _allocate, placement, dtype, value), shape)
+    return _reshaped(posted(like.group, _allocate, placement, dtype, value), shape)
 
 
 def _concatenated(named: dict[str, Any]) -> Any:
@@ -245,7 +315,7 @@ def _concatenated(named: dict[str, Any]) -> Any:
     if any(tensor.dim() != 1 for tensor in tensors):
         return NotImplemented
     group = next(tensor.group for tensor in tensors if isinstance(tensor, ShardedTensor))
-    return call(group, _concatenate, [_argument(tensor) for tensor in tensors])
+    return posted(group, _concatenate, [_argument(tensor) for tensor in tensors])
 
 
 def _mean(named: dict[str, Any]) -> Any:
@@ -269,7 +339,7 @@ def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
     if len(others) != is_pair or any(other.shape != values.shape for other in others):
         return NotImplemented
     group = values.group
-    operands = tree_map_only(Tensor, lambda t: placed(group, t, values.placement), named)
+    operands = _with_tensors(lambda t: placed(group, t, values.placement), named)
     results = [r for r in group.call(_reduce, str(op), operands) if r is not None]
     if name == "equal":
         return all(results)
@@ -288,7 +358,7 @@ def _in_first_process(op: OpOverload, named: dict[str, Any]) -> Any:
     result = op(**tree_map_only(ShardedTensor, lambda handle: whole[id(handle)], named))
     changed = {id(whole[id(v)]): v for v in _written(op, named) if id(v) in handles}
     for handle in changed.values():
-        handle.group.call(_move, _argument(whole[id(handle)]), handle)
+        handle.group.transfer([(_argument(whole[id(handle)]), handle)])
     return tree_map_only(Tensor, lambda tensor: changed.get(id(tensor), tensor), result)
 
 
@@ -313,8 +383,14 @@ def _allocate(
 
 
 @on_ranks
-def _move(group: ShardGroup, source: LocalShard, target: LocalShard) -> None:
-    group.move(source, target)
+def _copy(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
+    for source, target in pairs:
+        target.local.copy_(source.local)
+
+
+@on_ranks
+def _own_bytes(group: ShardGroup, values: LocalShard) -> str:
+    return raw_bytes(values.local.cpu()).numpy().tobytes().hex() if values.local.numel() else ""
 
 
 @on_ranks
@@ -331,7 +407,7 @@ def _run(name: str, named: dict[str, Any]) -> Any:
     if packet != "copy_":  # a payload may still be in host memory
         tensors = [value for value in local.values() if isinstance(value, Tensor)]
         device = (_written(op, local) or [t for t in tensors if not t.is_cpu] or tensors)[0].device
-        local = tree_map_only(Tensor, lambda tensor: tensor.to(device), local)
+        local = _with_tensors(lambda tensor: tensor.to(device), local)
     return op(**local)
 
 

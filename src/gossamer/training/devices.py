@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
 from gossamer.training.batches import each_tensor
+from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
 R = TypeVar("R")
 
@@ -111,30 +112,9 @@ def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=begin)
 
 
-@contextmanager
-def own_stream(device: torch.device) -> Iterator[None]:
+def own_stream(device: torch.device) -> AbstractContextManager[None]:
     """Give this thread a new CUDA stream within the block, whose work has ended after it."""
-    if device.type != "cuda":
-        yield
-        return
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
-    with torch.cuda.device(device), torch.cuda.stream(stream):
-        try:
-            yield
-        finally:
-            stream.synchronize()
-
-
-def finish_queued(device: torch.device) -> None:
-    """Wait for the work in this thread's CUDA stream, so that other streams may use its results."""
-    if device.type == "cuda":
-        torch.cuda.current_stream(device).synchronize()
-
-
-def finish_all(device: torch.device) -> None:
-    """Wait for the work in all streams of a CUDA device."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
+    return on_stream(new_stream(device) if device.type == "cuda" else None)
 
 
 def numerics_of(device: torch.device) -> dict[str, Any]:
@@ -257,7 +237,7 @@ class Generators:
             yield
 
 
-class Sideline:
+class SideStream:
     """A separate CUDA stream, so that another thread's work does not block this thread.
 
     A device does its work in streams, one piece after the other, and threads share one by default:
@@ -290,6 +270,9 @@ class Sideline:
             return result
 
         return on_side_stream
+
+
+Sideline = SideStream  # its name in earlier releases
 
 
 def _share(result: Any, stream: torch.cuda.Stream) -> None:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
-from gossamer.sharding import ShardedTensor
+from gossamer.sharding import ShardedTensor, copy_all
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
@@ -244,8 +244,7 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     """Write `values`, as `gather` gave them, back to their slices of `flat`."""
     if flat.is_meta:
         return
-    for piece, part in pieces_in(slices, values):
-        flat[piece].copy_(part)
+    copy_all([(part, flat[piece]) for piece, part in pieces_in(slices, values)])
 
 
 def subtract_from_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> Tensor:

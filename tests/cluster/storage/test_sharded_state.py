@@ -35,6 +35,7 @@ from gossamer.runtime.state_transfer import digest, share_start
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, placed
 from gossamer.sharding import group as group_module
 from gossamer.sharding.crc import crc32
+from gossamer.sharding.tensor import _own_bytes
 from gossamer.testing.workers import run_workers
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -104,14 +105,20 @@ def assert_equal(first: dict[str, Tensor], second: dict[str, Tensor]) -> None:
 @pytest.fixture
 def gathers(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The bytes of each tensor that moves between the ranks, or through the first process."""
-    sizes, move = [], ShardGroup.move
+    sizes, move, call = [], ShardGroup.move, ShardGroup.call
 
     def counted(group: ShardGroup, source: Any, target: Any) -> None:
         if group.rank == 0:
             sizes.append(source.placement.numel * source.local.element_size())
         move(group, source, target)
 
+    def counted_call(group: ShardGroup, function: Any, *args: Any) -> Any:
+        if function is _own_bytes:
+            sizes.append(args[0].nbytes)
+        return call(group, function, *args)
+
     monkeypatch.setattr(ShardGroup, "move", counted)
+    monkeypatch.setattr(ShardGroup, "call", counted_call)
     return sizes
 
 

@@ -6,7 +6,7 @@ import math
 import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -42,11 +42,12 @@ from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.storage.user_state import RankStates
-from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.runtime.participant import Stopped
-from gossamer.training.devices import finish_all, finish_queued, to_device, to_host
+from gossamer.training.devices import to_device, to_host
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.utils.streams import finish_queued
 from gossamer.utils.tensors import is_finite
 
 T = TypeVar("T")
@@ -248,7 +249,7 @@ class UserEngine:
 
     def _ask(self, asked: Asked) -> Any:
         """Return the answer of the user's thread, which may use another stream of the device."""
-        finish_queued(self.values.device)
+        self.site.finish_arithmetic(self.values.device)
         return self._turns.ask(asked)
 
     def _train(self, asked: Asked) -> TrainReport:
@@ -445,8 +446,6 @@ class UserEngine:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
             command = SiteCommand(**self.site.broadcast(lambda: vars(self._next_command())))
-            if self.site.size > 1:  # the threads that compute on shares may use another stream
-                finish_all(self.values.device)
             if command.method_is_new:
                 self._behind = set()
                 self._written = set(self._all_slots)
@@ -513,6 +512,9 @@ class UserEngine:
         asked = self._turns.next(self.site.sign_every_s)
         if asked is None:
             return SiteCommand("wait")
+        if isinstance(asked, EndOfPart) and self.site.size > 1:
+            with suppress(RunFailed) if asked.error else nullcontext():  # the first error counts
+                self.site.finish_arithmetic(self.values.device)
         replica = self.replica
         kept = None
         if replica.kept is not self._own_kept:

@@ -32,6 +32,7 @@ from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
 from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.sharding.placement import Placement, rows_of_rank
+from gossamer.utils.streams import used_here
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -213,11 +214,17 @@ class GroupSite(ReleasedSiteNames):
         def place() -> dict[str, Any]:
             for whole, shapes in wholes:
                 handles.append(sharding.placed(group, whole, _placement_of(shapes, self.size)))
+            group.finish()
             return {"references": [handle.reference for handle in handles]}
 
-        shares = [group.shard(each).local for each in self.broadcast(place)["references"]]
+        references = self.broadcast(place)["references"]
+        shares = [used_here(group.shard(each).local) for each in references]
         self.barrier()
         return shares
+
+    def finish_arithmetic(self, device: torch.device) -> None:
+        if self._shards is not None:
+            self._shards.finish()
 
     def collect(self, own: Tensor) -> list[Tensor]:
         if self.is_leader:
@@ -249,6 +256,8 @@ class GroupSite(ReleasedSiteNames):
         self._broadcast_tensor(vector)
 
     def barrier(self) -> None:
+        if self._shards is not None:
+            self._shards.hand_over()
         self.sum([0.0])
 
     def _group_for(self, tensor: Tensor) -> dist.ProcessGroup | None:

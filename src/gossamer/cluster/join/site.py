@@ -22,6 +22,7 @@ from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.layout import plain_name
+from gossamer.utils.streams import finish_queued
 
 Shapes = tuple[tuple[int, ...], ...]
 """The shapes of the tensors in a flat vector."""
@@ -77,6 +78,9 @@ class Site(Protocol):
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         """Return this process's shares, flat, of the tensors that rank 0 passes."""
 
+    def finish_arithmetic(self, device: torch.device) -> None:
+        """Wait for this thread's work on the vectors on `device`; only rank 0 calls it."""
+
     def collect(self, own: Tensor) -> list[Tensor]:
         """Return the bytes of each process, of any lengths, on rank 0."""
 
@@ -130,6 +134,9 @@ class LoneProcess(ReleasedSiteNames):
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         return [whole.reshape(-1) for whole, _ in wholes]
+
+    def finish_arithmetic(self, device: torch.device) -> None:
+        finish_queued(device)
 
     def collect(self, own: Tensor) -> list[Tensor]:
         return [own]

@@ -31,7 +31,7 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Busy, Effort
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
-from gossamer.training.devices import Sideline
+from gossamer.training.devices import SideStream
 from gossamer.training.engine import Engine, check_points
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.heartbeat import beat, listening
@@ -241,7 +241,7 @@ class ThreadTrainer:
         self._thread = thread
         self._progress = progress
         self._step_time_s = step_time_s
-        self._sideline = Sideline(replica.parameters.device)
+        self._side_stream = SideStream(replica.parameters.device)
         self.stopping = False  # after the step that is under way
         self.idle = threading.Event()  # cleared while the thread works for it
         self.idle.set()
@@ -283,12 +283,12 @@ class ThreadTrainer:
     async def _in_thread(self, work: Callable[[], R]) -> R:
         """Run numerics in the training thread."""
         loop = asyncio.get_running_loop()
-        on_sideline = self._sideline.work(work)
+        on_side_stream = self._side_stream.work(work)
 
         def noted() -> R:
             self.idle.clear()
             try:
-                return on_sideline()
+                return on_side_stream()
             finally:
                 self.idle.set()
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, gathered, on_ranks
-from gossamer.training.devices import Sideline, device_thread, to_device, to_host
+from gossamer.training.devices import SideStream, device_thread, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
 
@@ -71,7 +71,7 @@ class Copier:
         self._device = device
         self._run = run
         self._thread = device_thread(device, "copies")
-        self._sideline = Sideline(device)
+        self._side_stream = SideStream(device)
         self._outgoing = weakref.WeakValueDictionary[int, Copy]()  # by the payload's id
         self._failure: Future[None] = Future()
 
@@ -117,7 +117,7 @@ class Copier:
 
     def _copy(self, reason: str, work: Callable[[], Tensor]) -> Copy:
         def begin() -> Future[Tensor]:
-            done = self._thread.submit(self._run, reason, self._sideline.work(work))
+            done = self._thread.submit(self._run, reason, self._side_stream.work(work))
             done.add_done_callback(self._note_failure)
             return done
 

@@ -30,8 +30,9 @@ from gossamer.methods.streaming_diloco import StreamingDiLoCoState
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
+from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, copy_of
-from gossamer.utils.tensors import as_one_call, is_finite
+from gossamer.utils.tensors import is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
@@ -218,15 +219,19 @@ class UpdateGuard:
             self._replica.buffers.copy_(self._buffers)
 
 
-@as_one_call
 def distance(vector: Tensor, base: Tensor | None = None) -> float:
     """Return the Euclidean distance from `base` or 0, in one pass; NaN unless all is finite."""
+    total = _squared_distance(vector, base)
+    if math.isfinite(total):
+        return math.sqrt(total)
+    return _OVERFLOW if is_finite(vector) else math.nan
+
+
+@elementwise(sum)
+def _squared_distance(vector: Tensor, base: Tensor | None) -> float:
     if base is None:
         blocks = (block for (block,) in blocks_of(vector))
     else:
         blocks = (block - start for block, start in blocks_of(vector, base))
     squares = [torch.dot(block, block) for block in blocks]
-    total = float(squares[0] if len(squares) == 1 else torch.stack(squares).sum())
-    if math.isfinite(total):
-        return math.sqrt(total)
-    return _OVERFLOW if is_finite(vector) else math.nan
+    return float(squares[0] if len(squares) == 1 else torch.stack(squares).sum())

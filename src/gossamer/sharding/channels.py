@@ -1,0 +1,137 @@
+"""Channels for short messages between rank 0 of a site and each other rank.
+
+Within a machine a channel is a Unix socket. gloo takes several threads and system calls for each
+message, and its thread spins where cores are short. It carries the channels to other machines, so
+that a site needs no further address or port.
+"""
+
+from __future__ import annotations
+
+import socket
+import tempfile
+from collections import deque
+from contextlib import ExitStack, suppress
+from typing import Any, Protocol
+
+import torch
+
+_LENGTH_BYTES = 8
+_FRAME_BYTES = 1024  # of gloo: most messages fit; the rest of a longer one follows
+_UNCONFIRMED_MAX = 64  # frames by which a sender on gloo may be ahead
+
+
+class Channel(Protocol):
+    """Messages in order, both ways; one thread may send while another receives.
+
+    Both raise `OSError` or `RuntimeError` if the other process has ended.
+    """
+
+    def send(self, message: bytes) -> None:
+        """Send a message; it waits only for a receiver that is far behind."""
+
+    def receive(self) -> bytes:
+        """Wait for the next message."""
+
+    def close(self) -> None:
+        """End this side; what it has sent still arrives."""
+
+
+def connect_channels(backend: Any, tag: int) -> dict[int, Channel]:
+    """Return this rank's channels by rank: to all others on rank 0, and to rank 0 on those.
+
+    All ranks call it, and wait for each other. Raises as a `Channel` does.
+
+    Args:
+        backend, tag: a gloo group, and a tag that nothing else uses in it.
+    """
+    if backend.rank():
+        return {0: _dial(_GlooChannel(backend, 0, tag))}
+    with ExitStack() as stack:
+        listener, path = None, ""
+        with suppress(OSError):  # no temporary folder, or its path is too long: gloo will do
+            folder = stack.enter_context(tempfile.TemporaryDirectory())  # only this user's
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(f"{folder}/ranks")
+            listener.listen()
+            path = listener.getsockname()
+        channels: dict[int, Channel] = {}
+        for rank in range(1, backend.size()):
+            channels[rank] = by_gloo = _GlooChannel(backend, rank, tag)
+            by_gloo.send(path.encode())
+            if by_gloo.receive() and listener is not None:
+                by_gloo.close()
+                channels[rank] = _SocketChannel(listener.accept()[0])
+        return channels
+
+
+def _dial(by_gloo: Channel) -> Channel:
+    """Return a channel to the socket that rank 0 names; `by_gloo` on another machine."""
+    path = by_gloo.receive()
+    connection = socket.socket(socket.AF_UNIX)
+    if not path or connection.connect_ex(path):
+        connection.close()
+        by_gloo.send(b"")
+        return by_gloo
+    by_gloo.send(b"connected")
+    by_gloo.close()
+    return _SocketChannel(connection)
+
+
+def _length_of(message: bytes) -> bytes:
+    return len(message).to_bytes(_LENGTH_BYTES, "little")
+
+
+class _SocketChannel:
+    def __init__(self, connection: socket.socket) -> None:
+        connection.settimeout(None)  # the user's program may have set a default
+        self._socket = connection
+        self._reader = connection.makefile("rb")
+
+    def send(self, message: bytes) -> None:
+        self._socket.sendall(_length_of(message) + message)
+
+    def receive(self) -> bytes:
+        return self._read(int.from_bytes(self._read(_LENGTH_BYTES), "little"))
+
+    def _read(self, num_bytes: int) -> bytes:
+        with suppress(ValueError):  # another thread has closed this side
+            if len(data := self._reader.read(num_bytes)) == num_bytes:
+                return data
+        raise ConnectionError("its connection has closed")
+
+    def close(self) -> None:
+        with suppress(OSError):  # forked processes, such as a data loader's, hold the socket too
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._reader.close()
+        self._socket.close()
+
+
+class _GlooChannel:
+    def __init__(self, backend: Any, rank: int, tag: int) -> None:
+        self._backend = backend
+        self._address = rank, tag
+        self._unconfirmed = deque[Any]()
+
+    def send(self, message: bytes) -> None:
+        first = _length_of(message) + message[:_FRAME_BYTES].ljust(_FRAME_BYTES)
+        for frame in filter(None, (first, message[_FRAME_BYTES:])):
+            data = torch.frombuffer(bytearray(frame), dtype=torch.uint8)
+            self._unconfirmed.append(self._backend.send([data], *self._address))
+        while len(self._unconfirmed) > _UNCONFIRMED_MAX:
+            self._unconfirmed.popleft().wait()
+
+    def receive(self) -> bytes:
+        first = self._read(_LENGTH_BYTES + _FRAME_BYTES)
+        length = int.from_bytes(first[:_LENGTH_BYTES], "little")
+        rest = self._read(length - _FRAME_BYTES) if length > _FRAME_BYTES else b""
+        return first[_LENGTH_BYTES : _LENGTH_BYTES + length] + rest
+
+    def _read(self, num_bytes: int) -> bytes:
+        data = bytearray(num_bytes)
+        self._backend.recv([torch.frombuffer(data, dtype=torch.uint8)], *self._address).wait()
+        return bytes(data)
+
+    def close(self) -> None:
+        with suppress(RuntimeError):  # the other process has ended
+            while self._unconfirmed:
+                self._unconfirmed.popleft().wait()

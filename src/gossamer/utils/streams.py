@@ -1,0 +1,55 @@
+"""The streams of a device, such as CUDA's: queues of work that do not wait for each other.
+
+Threads share the default stream, so whoever reads a number there waits for all training steps that
+are queued. On devices without streams these functions do nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+def _module_of(device: torch.device) -> Any:
+    """Return the module of a device with streams, such as `torch.cuda`; None for any other."""
+    if device.type in ("cpu", "meta"):
+        return None
+    module = torch.get_device_module(device)
+    return module if hasattr(module, "Stream") else None
+
+
+def new_stream(device: torch.device) -> Any:
+    """Return a new stream of a device, or None."""
+    module = _module_of(device)
+    return None if module is None else module.Stream(device)
+
+
+@contextmanager
+def on_stream(stream: Any) -> Iterator[None]:
+    """Queue this thread's work in a `new_stream` within the block; it has ended after it."""
+    if stream is None:
+        yield
+        return
+    module = _module_of(stream.device)
+    with module.device(stream.device), module.stream(stream):
+        try:
+            yield
+        finally:
+            stream.synchronize()
+
+
+def finish_queued(device: torch.device) -> None:
+    """Wait for the work in this thread's stream, so that other streams may use its results."""
+    if (module := _module_of(device)) is not None:
+        module.current_stream(device).synchronize()
+
+
+def used_here(tensor: Tensor) -> Tensor:
+    """Return another stream's tensor, whose memory is not reused until this thread's is done."""
+    if (module := _module_of(tensor.device)) is not None:
+        tensor.record_stream(module.current_stream(tensor.device))
+    return tensor
