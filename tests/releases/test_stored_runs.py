@@ -24,6 +24,7 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpo
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
+from gossamer.replay.tapes import read_tapes
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 
@@ -96,6 +97,7 @@ def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Pat
     (event,) = (event for event in events if event["kind"] == "settings_changed")
     assert event["round"] == 3
     assert set(event["changes"]) == {"method.inner_steps", "train.learning_rate", "train.rounds"}
+    assert {part.process["version"] for part in read_tapes(run)} == {1, 2}
     assert cli.run(["replay", str(run)]) == 0
 
 

@@ -86,6 +86,17 @@ def test_a_tape_with_lost_or_foreign_bytes_is_read_or_refused(
         read(scratch, [*tape[:start], *data.draw(st.lists(foreign, max_size=2)), *tape[end:]])
 
 
+@pytest.mark.parametrize(
+    "event", [b"[0,-1]", b'[0,-1,"TimedOut"]', b"[0,-1,5,-1]", b"[0,-1,5,0,0,0]"]
+)
+def test_a_wrong_time_or_count_of_version_2_is_refused(scratch: Path, event: bytes) -> None:
+    process, part, *_ = TAPES[0]
+    lines = [process.replace(b'"version":1', b'"version":2'), part, b'["now"]']
+    read(scratch, [*lines, b"[0,-1,5,1]"])
+    with pytest.raises(CheckpointError, match="damaged"):
+        read(scratch, [*lines, event])
+
+
 def test_intact_tapes_are_read(scratch: Path) -> None:
     assert len(TAPES) == 5
     for tape in TAPES:

@@ -186,7 +186,8 @@ def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: 
     parameters = simulated(job)
     for path in run.glob(f"*/{tape.TAPE}"):
         assert '"beside":false' in path.read_text()
-        path.write_text(path.read_text().replace('"beside":false', '"beside":true'))
+        released = path.read_text().replace('"version":2', '"version":1')
+        path.write_text(released.replace('"beside":false', '"beside":true'))
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
@@ -394,6 +395,6 @@ def test_what_cannot_be_replayed_is_refused(run: Path) -> None:
         read_tapes(run)
     simulated(job_of("local_sgd", rounds=1))
     path = run / "place-0" / tape.TAPE
-    path.write_text(path.read_text().replace('"version":1', '"version":99'))
-    with pytest.raises(ConfigError, match=r"another version of gossamer \(tape 99, here 1\)"):
+    path.write_text(path.read_text().replace('"version":2', '"version":99'))
+    with pytest.raises(ConfigError, match=r"another version of gossamer \(tape 99, here 2\)"):
         read_tapes(run)

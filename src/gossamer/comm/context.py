@@ -233,7 +233,8 @@ class Context(Outlet, Protocol):
 
         A process that did it at once would neither send nor receive meanwhile. So it runs in a
         thread, and to its end, even if the caller is cancelled. Simulated time stands still. `work`
-        calls nothing of this context that changes it.
+        calls nothing of this context that changes it, and waits for no other task: until it ends,
+        the method's other tasks may get no answers.
         """
 
     def now(self) -> float:

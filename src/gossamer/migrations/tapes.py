@@ -1,9 +1,18 @@
-"""The event tapes of earlier releases: the rules that their processes followed."""
+"""The event tapes of earlier releases: their processes' rules, and their order of events."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import takewhile
+from typing import Any, TypeVar
+
+E = TypeVar("E", bound=tuple[Any, ...])  # an event, which begins with its key
+
+COMPUTE = ("compute",)  # an event in version 1 only
+_AHEAD = ("ahead",)
+MOVED_VIEWS = (_AHEAD, ("present",))
+_WORK = ("compute", "train", "gradient", "gradients")
+_CONTRIBUTION, _VOTE = 0, 2  # phases of an all-reduce
 
 # A tape names the rules that its release knew. These are the values before that.
 _UNTIL_0_2_0: dict[str, Any] = {
@@ -23,3 +32,38 @@ _UNTIL_0_3_0: dict[str, Any] = {
 def rules_of(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of `gossamer.comm.rules.Rules`, from a tape's line about a part."""
     return {name: part.get(name, former) for name, former in (_UNTIL_0_2_0 | _UNTIL_0_3_0).items()}
+
+
+def with_views_moved(events: Iterable[E]) -> Iterator[E]:
+    """Yield a version 1 tape's events, with `MOVED_VIEWS` before the computations that led to them.
+
+    Today's averages ask for these views after fewer computations. "ahead" was asked once before
+    each segment's contributions, so it holds from those of the segment before.
+    """
+    held: list[E] = []
+    for event in events:
+        key = event[0]
+        if key in MOVED_VIEWS:
+            held.insert(0 if key == _AHEAD else _start_of_computations(held), event)
+        else:
+            held.append(event)
+        if key in (("boundary",), _AHEAD) or _is_received(key, _CONTRIBUTION):
+            yield from held
+            held = []
+    yield from held
+
+
+def _start_of_computations(events: list[E]) -> int:
+    """Return the index at which the computations at the end of `events` begin.
+
+    After a vote they are the all-reduce's, even if another task's training has ended among them.
+    """
+    keys = [event[0] for event in reversed(events)]
+    count = len(list(takewhile(lambda key: key[0] in _WORK, keys)))
+    if count == len(keys) or not _is_received(keys[count], _VOTE):
+        count = len(list(takewhile(lambda key: key == COMPUTE, keys)))
+    return len(events) - count
+
+
+def _is_received(key: tuple[Any, ...], phase: int) -> bool:
+    return bool(key[0] == "recv" and key[-1].phase == phase)

@@ -1,7 +1,7 @@
 """Replaying a run: all its processes in one, event by event in the order of their tapes.
 
 A process's next event takes effect once the replay of its sender has produced the message that it
-names. All tasks that it wakes run before the next event, as in `cluster.storage.tape`. Where
+names. All tasks that it wakes run before the next event, as in `cluster.storage.turns`. Where
 several processes are ready, the earliest event is taken, so that few messages have to be stored.
 """
 
@@ -89,6 +89,8 @@ class Replay:
         try:
             loop.run_until_complete(self._run())
         finally:
+            for player in self._players.values():
+                player.recorder.end()
             loop.close()
             for player in self._players.values():
                 player.reader.close()
@@ -102,6 +104,7 @@ class Replay:
             if all(player.has_reached for player in self._players.values() if player.is_worker):
                 break  # until then all continue, as others may need what they send
             ready = [player for player in self._players.values() if player.is_ready()]
+            ready = ready or [p for p in self._players.values() if p.is_ready(in_part=True)]
             if not ready:
                 raise self._stuck()
             player = min(ready, key=lambda player: player.time_s)

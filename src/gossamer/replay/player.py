@@ -21,6 +21,7 @@ from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.tapes import Reader, TapedPart
+from gossamer.replay.version_1 import Version1Replayer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import join_tag
 from gossamer.runtime.progress import Progress
@@ -169,7 +170,8 @@ class Player:
         generation = part.about["generation"]
         self._sender = PartId(self.peer_id, generation, part.process["life"])
         self.reader = Reader(part.events())
-        self.recorder = TapeReplayer(
+        replayer = Version1Replayer if part.is_version_1 else TapeReplayer
+        self.recorder = replayer(
             self.reader,
             store,
             self._sender,
@@ -212,25 +214,23 @@ class Player:
     @property
     def is_over(self) -> bool:
         """Return whether nothing is left to do."""
-        return self.task is not None and self.reader.next() is None
+        is_read = self.task is not None and self.reader.next() is None
+        return is_read and not self.recorder.is_computing
 
-    def is_ready(self) -> bool:
-        """Return whether the part can advance, or is over."""
+    def is_ready(self, *, in_part: bool = False) -> bool:
+        """Return whether the part can advance, or is over; see `TapeReplayer.missing`."""
         if self.task is None:
             about = self.part.about
             key = about["donor"], about["generation"], about["round"]
             has_state = about["start"] != "donor" or key in self._kept.donations
-            return has_state and self.recorder.missing(begins=True) is None
-        event = self.reader.next()
-        if event is None or self.task.done():
-            return True
-        return self.recorder.is_asked(event) and self.recorder.missing() is None
+            return has_state and self.recorder.missing(begins=True, in_part=in_part) is None
+        return self.is_over or self.task.done() or self.recorder.is_ready(in_part=in_part)
 
     async def advance(self) -> None:
         """Start the method, or release its next event."""
         if self.task is None:
             await self._start()
-        elif self.task.done():
+        elif self.task.done() and not self.recorder.is_ready():
             await self.finish()
             raise RunFailed(f"{self.part.name} has ended here, and its tape continues")
         else:
@@ -250,7 +250,7 @@ class Player:
             missing = self.recorder.missing(begins=True)
             return f"waits for {missing or 'the state of its donor'}, which was not sent"
         event = self.reader.next()
-        if event is not None and self.recorder.is_asked(event):
+        if self.recorder.is_computing or (event is not None and self.recorder.is_asked(event)):
             return f"waits for {self.recorder.missing()}, which was not sent"
         sequel = "ends" if event is None else f"continues with {event.key}"
         return f"asks for {self.recorder.asked}, and its tape {sequel}"
@@ -371,6 +371,7 @@ class Player:
         if self.task is None:
             return
         self.task.cancel()
+        self.recorder.end()
         await asyncio.wait([self.task])
         if not self.task.cancelled() and (error := self.task.exception()) is not None:
             raise error

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from gossamer import errors
+from gossamer.cluster.storage.tape import NOW
 from gossamer.comm.syncers.letters import Letter
-from gossamer.errors import CommError
+from gossamer.comm.tasks import uninterrupted
+from gossamer.errors import CommError, RunFailed
 from gossamer.replay.messages import MessageStore, PartId
 from gossamer.replay.tapes import Reader, TapedEvent
 from gossamer.runtime.interfaces import Key
@@ -20,7 +22,7 @@ R = TypeVar("R")
 class TapeReplayer:
     """Answers a method as its tape says; implements `gossamer.runtime.interfaces.Recorder`.
 
-    A task that asks for what came later waits until `release` is called.
+    A task that asks for what came later, or computes, waits until `release` is called.
 
     Args:
         reader: of the tape.
@@ -45,7 +47,10 @@ class TapeReplayer:
         self._passed = passed
         self._asked: dict[Key, deque[asyncio.Future[TapedEvent]]] = {}
         self._views: dict[Key, Any] = {}
-        self._process_ids: dict[int, str] = {}  # by sender of letters
+        self._computations = deque[asyncio.Future[None]]()
+        self._is_ending = False
+        self._unchanged = Counter[Key]()  # both in this turn, as `Tape` counts them
+        self._sends = 0
 
     # --------------------------------------------------------------------------- for the conductor
 
@@ -58,15 +63,27 @@ class TapeReplayer:
         """Return what tasks wait for."""
         return [key for key, waiting in self._asked.items() if waiting]
 
-    def missing(self, *, begins: bool = False) -> Key | None:
-        """Return what the next event needs that has not been sent yet; None where nothing is.
+    @property
+    def is_computing(self) -> bool:
+        """Return whether a task waits for the end of a computation."""
+        return bool(self._computations)
 
-        The immediate events that follow it must be available too, as must those at the start of a
-        method (`begins`).
+    def is_ready(self, *, in_part: bool = False) -> bool:
+        """Return whether `release` may be called; for `in_part` see `missing`."""
+        event = self._reader.next()
+        is_due = event is not None and (self.is_asked(event) or event.key == NOW)
+        return (self.is_computing or is_due) and self.missing(in_part=in_part) is None
+
+    def missing(self, *, begins: bool = False, in_part: bool = False) -> Key | None:
+        """Return what the turn that runs next needs and has not been sent; None where nothing is.
+
+        Args:
+            begins: it is the method's first turn, which no event begins.
+            in_part: leave out letters that may be replies to what the turn has yet to send.
         """
         event = self._reader.next()
-        process_ids = dict(self._process_ids)
-        first = () if begins or event is None else (event,)
+        first = () if begins or self._computations or event is None else (event,)
+        sends = 0 if first else self._sends
         for needed in (*first, *self._reader.at_once(len(first))):
             key: Key = needed.key
             op, *rest = key
@@ -74,21 +91,29 @@ class TapeReplayer:
                 src, tag = rest
                 if not self._store.has(self._receiver, src, tag):
                     return key
-            elif op == "poll":
-                step = _step_of(needed, process_ids)
-                if not self._store.has_letter(self._letter_key(key, process_ids), step):
+            elif op == "poll" and not (in_part and needed.sends > sends):
+                letter, step = self._letter_of(needed)
+                if not self._store.has_letter(letter, step):
                     return (*key, step)
         return None
 
     def release(self) -> None:
-        """Answer the task that waits for the next event."""
-        event = self._taken()
-        self._asked[event.key].popleft().set_result(event)
+        """End the oldest computation; without one, answer the task that awaits the next event."""
+        if self._computations:
+            self._computations.popleft().set_result(None)
+        elif (event := self._taken()).key != NOW:  # the clock need not be read as often
+            self._wake(event)
+
+    def end(self) -> None:
+        """Hold no computation back any longer, as the method is cancelled."""
+        self._is_ending = True
+        while self._computations:
+            self.release()
 
     # --------------------------------------------------------------------------------- for methods
 
     def now(self) -> float:
-        return self.time_us / 1e6
+        return (self.time_us + self.record_value(NOW, 0)) / 1e6
 
     async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
         event = await self._answer(key, work)
@@ -100,7 +125,15 @@ class TapeReplayer:
             raise kind("as in the run that is replayed")
         return cast(R, event.outcome)
 
-    async def compute(self, key: Key, work: Awaitable[R]) -> R:
+    async def compute(self, work: Awaitable[R]) -> R:
+        try:
+            return await work
+        finally:
+            if not self._is_ending:
+                self._computations.append(ended := asyncio.get_running_loop().create_future())
+                await uninterrupted(ended)
+
+    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
         await self._answer(key, work)
         return await work
 
@@ -112,34 +145,56 @@ class TapeReplayer:
         self._passed(completed, event.at in ((completed, checksum), (completed, None)))
 
     def record_value(self, key: Key, value: R) -> R:
-        event = self._reader.next()
-        if event is not None and event.is_immediate and event.key == key:
-            self._views[key] = self._taken().outcome
+        if (event := self._immediate(key)) is not None:
+            self._views[key] = event.outcome
         return cast(R, self._views.get(key, value))
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:
-        event = self._reader.next()
-        if event is None or event.key != key:
+        if (event := self._immediate(key)) is None:
             return None
-        step = _step_of(self._taken(), self._process_ids)
-        return self._store.open(self._letter_key(key, self._process_ids), step)
+        if not self._store.has_letter(*self._letter_of(event)):
+            raise RunFailed(
+                f"the tapes do not fit the method: peer {self._receiver.peer_id} got a reply {key} "
+                f"while it computed, and does not compute there now; replay with the run's code"
+            )
+        return self._store.open(*self._letter_of(event))
 
     def leave(self) -> None:
-        """Do nothing: a replay writes no tape."""
+        self._sends += 1
 
-    def _letter_key(self, key: Key, process_ids: dict[int, str]) -> tuple[int, int, str, int, str]:
-        _, src, kind, part = key
-        return self._receiver.peer_id, src, kind, part, process_ids[src]
+    def _letter_of(self, event: TapedEvent) -> tuple[tuple[int, int, str, int, str], int]:
+        """Return the key in the store, and the step, of the letter that an event takes."""
+        (_, src, kind, part), (step, process_id) = event.key, event.outcome
+        return (self._receiver.peer_id, src, kind, part, process_id), step
 
     def _taken(self) -> TapedEvent:
         event = self._reader.take()
-        self.time_us += max(0, event.passed_us)
+        if not event.is_immediate:  # a new turn
+            self.time_us += event.passed_us
+            self._views[NOW] = self._sends = 0
+            self._unchanged.clear()
         return event
 
+    def _wake(self, event: TapedEvent) -> None:
+        self._asked[event.key].popleft().set_result(event)
+
+    def _immediate(self, key: Key) -> TapedEvent | None:
+        """Take the event of this turn that answers a question, if there is one.
+
+        Tasks of one turn may ask in another order than in the run, if they compute less or more.
+        """
+        for index, event in enumerate(self._reader.at_once(0)):
+            if event.key == key:
+                if event.unchanged > self._unchanged[key]:
+                    break
+                del self._unchanged[key]
+                return self._reader.take(index)
+        self._unchanged[key] += 1
+        return None
+
     async def _answer(self, key: Key, work: Awaitable[Any] | None = None) -> TapedEvent:
-        event = self._reader.next()
-        if event is not None and event.is_immediate and event.key == key:
-            return self._taken()
+        if (event := self._immediate(key)) is not None:
+            return event
         answer: asyncio.Future[TapedEvent] = asyncio.get_running_loop().create_future()
         waiting = self._asked.setdefault(key, deque())
         waiting.append(answer)
@@ -153,14 +208,6 @@ class TapeReplayer:
                 waiting.remove(answer)
             if not waiting:
                 self._asked.pop(key, None)
-
-
-def _step_of(event: TapedEvent, process_ids: dict[int, str]) -> int:
-    """Return the step of a letter that was taken, and note its sender's process id."""
-    if isinstance(event.outcome, list):
-        step, process_ids[event.key[1]] = event.outcome
-        return int(step)
-    return int(event.outcome)
 
 
 def _close(work: Awaitable[Any] | None) -> None:

@@ -15,12 +15,12 @@ from pydantic import BaseModel, Field, ValidationError
 
 from gossamer import errors
 from gossamer.cluster.net.certs import peer_name
-from gossamer.cluster.storage.tape import TAPE, TAPE_VERSION
+from gossamer.cluster.storage.tape import NOW, TAPE, TAPE_VERSION, TAPE_VERSIONS
 from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.membership.protocol import Counter, Index, Role
-from gossamer.migrations.tapes import rules_of
+from gossamer.migrations.tapes import COMPUTE, rules_of, with_views_moved
 from gossamer.runtime.interfaces import Key
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
@@ -31,6 +31,7 @@ _NUMBER_MAX = 1 << 53  # of rounds and times; floats hold these exactly
 class _Process(BaseModel, strict=True):
     """The fields of a tape's line about its process that a replay needs."""
 
+    version: int
     time_s: Annotated[float, Field(ge=0, lt=_NUMBER_MAX)]
     run_id: str
     place: Index
@@ -62,15 +63,20 @@ class TapedEvent(NamedTuple):
 
     Args:
         passed_us: since the event before; -1: it was there at once.
-        outcome: a number, an error's name or a view; None: the event has no value.
+        outcome: a number, an error's name, a view, or a letter's step and its sender's process id;
+            None: the event has no value.
         at: of a boundary: the rounds completed, and a checksum of the parameters; None where the
             process was asked to end there.
+        unchanged: how often the question had brought no news before, in this turn.
+        sends: of a letter: it may be a reply to so many sends of this turn.
     """
 
     key: Key
     passed_us: int
     outcome: Any = None
     at: tuple[int, int | None] | None = None
+    unchanged: int = 0
+    sends: int = 0
 
     @property
     def is_immediate(self) -> bool:
@@ -117,20 +123,25 @@ class TapedPart:
         return not self.is_worker and self.process["machine"].get("device") == "cpu"
 
     @property
+    def is_version_1(self) -> bool:
+        """Return whether a release up to 0.3.0 has written it."""
+        return bool(self.process["version"] == 1)
+
+    @property
     def rules(self) -> Rules:
         """Return the rules that its process followed."""
         return Rules(**rules_of(self.about))
 
     @property
     def computes_in_thread(self) -> bool:
-        """Return whether the part's arithmetic ran in a thread, and so is among its events.
+        """Return whether the part's arithmetic ran in a thread.
 
-        In earlier releases the methods with syncers did theirs at once, however large the model.
+        Up to 0.2.0 the methods with syncers did theirs at once, however large the model.
         """
-        if not (self.about["beside"] and self.process["syncers"]):
+        if not (self.is_version_1 and self.about["beside"] and self.process["syncers"]):
             return bool(self.about["beside"])
         with closing(self.events()) as events:
-            return any(event.key == ("compute",) for event in events)
+            return any(event.key == COMPUTE for event in events)
 
     @property
     def name(self) -> str:
@@ -146,7 +157,12 @@ class TapedPart:
 
     def events(self) -> Generator[TapedEvent, None, None]:
         """Yield the part's events."""
+        with closing(self._stored_events()) as events:
+            yield from with_views_moved(events) if self.is_version_1 else events
+
+    def _stored_events(self) -> Generator[TapedEvent, None, None]:
         keys: list[Key] = []
+        process_ids: dict[int, str] = {}  # by sender of letters
         round_index = 0
         at = None
         with self.path.open("rb") as file:
@@ -160,15 +176,19 @@ class TapedPart:
                         0 <= number < len(keys) and -1 <= passed_us < _NUMBER_MAX
                     ):
                         key = keys[number]
-                        outcome = more[0] if more else None
-                        if not _is_outcome(outcome, key):
+                        outcome, *counts = more or [None]
+                        if not (_is_outcome(outcome, key) and _are_counts(counts)):
                             raise _damaged(self.path, text)
+                        if key[0] == "poll":
+                            if isinstance(outcome, list):
+                                outcome, process_ids[key[1]] = outcome
+                            outcome = outcome, process_ids.get(key[1], "")
                         if key[0] in WITH_TAGS:
                             op, peer, kind, later, *rest = key
                             round_index += later
                             key = (op, peer, Tag(kind, round_index, *rest))
                         passed = at if key == ("boundary",) else None
-                        yield TapedEvent(key, passed_us, outcome, passed)
+                        yield TapedEvent(key, passed_us, outcome, passed, *counts)
                     case list() if _is_key(line):
                         keys.append(tuple(line))
                     case {"at": int(done), "sum": int() | None} if 0 <= done < _NUMBER_MAX:
@@ -192,8 +212,14 @@ def _is_key(line: list[Any]) -> bool:
     return False
 
 
+def _are_counts(numbers: list[Any]) -> bool:
+    return len(numbers) <= 2 and all(type(n) is int and 0 <= n < _NUMBER_MAX for n in numbers)
+
+
 def _is_outcome(outcome: object, key: Key) -> bool:
     """Return whether an event of this key can have the outcome."""
+    if key == NOW:
+        return _are_counts([outcome])
     match outcome:
         case str(name):
             kind = getattr(errors, name, None)
@@ -234,11 +260,11 @@ class Reader:
         """Return the next event without consuming it; None after the last."""
         return self._at(0)
 
-    def take(self) -> TapedEvent:
-        """Consume the next event, and return it."""
-        event = self._at(0)
+    def take(self, index: int = 0) -> TapedEvent:
+        """Consume the `index`-th next event, and return it."""
+        event = self._at(index)
         assert event is not None
-        self._ahead.popleft()
+        del self._ahead[index]
         return event
 
     def at_once(self, index: int) -> Iterator[TapedEvent]:
@@ -270,7 +296,7 @@ def parts_of(path: Path) -> list[TapedPart]:
             if not text.startswith(b"{") or not text.endswith(b"\n"):
                 continue
             match _parsed(text, path):
-                case {"process": {"version": version}} if version != TAPE_VERSION:
+                case {"process": {"version": version}} if version not in TAPE_VERSIONS:
                     raise ConfigError(
                         f"{path} was written by another version of gossamer (tape "
                         f"{version}, here {TAPE_VERSION}); replay it with that one"

@@ -269,7 +269,7 @@ class WorkerContext(Outlet, Mail):
         else:
             done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
             recorder = self.recorder
-            result = await (done if recorder is None else recorder.compute(("compute",), done))
+            result = await (done if recorder is None else recorder.compute(done))
         if self._guard is not None:
             self._guard.note_computed(work, args, result)
         return result
@@ -596,11 +596,15 @@ class WorkerContext(Outlet, Mail):
 
     async def predict(self, positions_max: int | None = None) -> Tensor:
         work = self._trainer.predict(positions_max)
-        return await (work if self.recorder is None else self.recorder.compute(("predict",), work))
+        return await (
+            work if self.recorder is None else self.recorder.record_work(("predict",), work)
+        )
 
     async def _training(self, name: str, work: Awaitable[R]) -> R:
         with self.progress.during("trainings"):
-            return await (work if self.recorder is None else self.recorder.compute((name,), work))
+            return await (
+                work if self.recorder is None else self.recorder.record_work((name,), work)
+            )
 
     def _count(self, report: TrainReport) -> None:
         self._loss_sum += report.loss * report.num_steps

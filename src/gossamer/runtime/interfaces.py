@@ -79,7 +79,7 @@ class Recorder(Protocol):
     """Records or replays the events of a method's run; each resumes one of its tasks."""
 
     def now(self) -> float:
-        """Return the time in seconds; it changes only at events, so a replay reads the same."""
+        """Return the time in seconds; it stands still while a task runs."""
 
     async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
         """Return the result of a wait for other processes; a numeric one is recorded too.
@@ -87,8 +87,11 @@ class Recorder(Protocol):
         Raises `CommError` as `work` does.
         """
 
-    async def compute(self, key: Key, work: Awaitable[R]) -> R:
-        """Return the result of a computation, which a replay repeats instead of recording it."""
+    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
+        """Return the result of training, which a replay repeats; its end is an event."""
+
+    async def compute(self, work: Awaitable[R]) -> R:
+        """Return the result of arithmetic in a thread. It is no event; others wait for its end."""
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
         """Pass the boundary after `completed` rounds; `work` returns the parameters' checksum."""

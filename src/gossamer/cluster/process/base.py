@@ -42,6 +42,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
+from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.membership.protocol import Entry, Standing, Status, View
 from gossamer.membership.records import Offer
@@ -550,7 +551,8 @@ class Process(Participant):
                 "machine": numerics_of(self._device),
                 "configuration": self.job.configuration,
             }
-            self._tape = Tape(self.root / TAPE, process, self._warn)
+            has_recipe = self.job.recipe is not None
+            self._tape = Tape(self.root / TAPE, process, self._warn, is_replayable=has_recipe)
         ctx.recorder = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
@@ -679,13 +681,7 @@ class Process(Participant):
         """
         counted = partial(self.progress.run, "arithmetic on its parameters", work)
         done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
-        try:
-            return await asyncio.shield(done)
-        except asyncio.CancelledError:
-            while not done.done():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.wait([done])
-            raise
+        return await uninterrupted(done)
 
     async def _idle(self) -> None:
         """Wait until the training step under way has ended, before this process joins again.

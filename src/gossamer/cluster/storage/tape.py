@@ -1,4 +1,4 @@
-"""The event tape of a process: each answer that its method got, in order, for `gossamer replay`.
+"""The event tape of a process: what timing has decided for its method, for `gossamer replay`.
 
 `tape.jsonl` in the process's folder holds one line for each event. Payloads are not in it: the
 replay of their senders computes them again. Pending lines are written before anything leaves the
@@ -10,12 +10,19 @@ process, so a killed process loses none that others depend on.
     [0,412,"TimedOut"]    the same with an outcome: an error, a number, or a view of the others
     0                     event 0 was ready at once: the task that asked did not wait
     [3,-1,17]             the same with an outcome
+    [3,-1,17,2]           the same, after the question had brought no news twice in this turn
+    [3,-1,17,2,1]         a letter that may have come during a computation, and in reply to the
+                          turn's first send
     {"at": 12, "sum": 5}  the boundary that is passed next, with a checksum of the parameters (null
                           if the process was asked to stop there)
     {"end": "finished"}   how the part ended; missing if the process was killed
 
 The `round_index` of a tag is stored as the difference to the previous tag's, so that all rounds use
 the same keys.
+
+Calls of `Context.compute` are no events: they lie within a turn (`gossamer.cluster.storage.turns`).
+If the method reads the clock after one, "now" has the microseconds since the turn began. Each part
+has its own version, so the tape of a resumed run may begin with parts of an earlier release.
 """
 
 from __future__ import annotations
@@ -24,12 +31,13 @@ import asyncio
 import json
 import os
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
@@ -38,10 +46,11 @@ from gossamer.runtime.interfaces import Key
 R = TypeVar("R")
 
 TAPE = "tape.jsonl"
-TAPE_VERSION = 1
+TAPE_VERSION = 2
+TAPE_VERSIONS = (1, TAPE_VERSION)  # that are read and continued
+NOW: Key = ("now",)
 FINISHED = "finished"  # the end of a part whose method has done all rounds
 KEYS_MAX = 1 << 16  # beyond this, the numbering of keys restarts
-HOPS = 16  # iterations of the event loop, in which all tasks that an event wakes have run
 
 
 class Tape:
@@ -51,9 +60,17 @@ class Tape:
         path: the file; a restarted process appends to it.
         about: what a replay has to know of this process.
         warn: called once where the file cannot be written; the run continues without it.
+        is_replayable: false for a user's loop, whose tape only tells the run's events.
     """
 
-    def __init__(self, path: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        path: Path,
+        about: dict[str, Any],
+        warn: Callable[[str], None],
+        *,
+        is_replayable: bool = True,
+    ) -> None:
         self.path = path
         self._warn = warn
         self._about = {"version": TAPE_VERSION, "time_s": time.time(), **about}
@@ -66,7 +83,15 @@ class Tape:
         self._process_ids: dict[int, bytes] = {}  # of letters' senders, as last recorded
         self._began_s = asyncio.get_running_loop().time()
         self._now_us = 0
-        self._turns = _Turns()
+        self._turns = Turns(is_enforced=is_replayable)
+        self._begin_turn()
+
+    def _begin_turn(self) -> None:
+        self._unchanged = Counter[Key]()  # questions since their last news
+        self._sends = 0
+        self._computed_sends = 0  # both as of the end of the turn's last computation
+        self._computed_us = 0
+        self._views[NOW] = 0
 
     # ------------------------------------------------------------------------------------- parts
 
@@ -81,7 +106,8 @@ class Tape:
         self._open()
         self._append({"process": self._about})
         self._append({"part": {**about, "at_us": self._now_us}})
-        self.leave()
+        self._write()
+        self._begin_turn()
         end = "stopped"
         try:
             yield
@@ -91,7 +117,7 @@ class Tape:
             raise
         finally:
             self._append({"end": end, "at_us": self._elapsed_us()})
-            self.leave()
+            self._write()
             self._close()
 
     def _open(self) -> None:
@@ -107,21 +133,21 @@ class Tape:
             self._fail(error)
 
     def _check_version(self) -> None:
-        """Raise `UnknownVersion` where another release has begun the file."""
+        """Raise `UnknownVersion` where a later release has begun the file."""
         try:
             with self.path.open("rb") as file:
                 version = json.loads(file.readline())["process"]["version"]
         except (FileNotFoundError, ValueError, KeyError, TypeError):  # new, or torn by a kill
             return
-        if version != TAPE_VERSION:
-            raise UnknownVersion.of(self.path, version, [TAPE_VERSION])
+        if version not in TAPE_VERSIONS:
+            raise UnknownVersion.of(self.path, version, TAPE_VERSIONS)
 
     def _close(self) -> None:
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
-    def _append(self, line: dict[str, Any]) -> None:
+    def _append(self, line: object) -> None:
         self._lines.append(json.dumps(line, separators=(",", ":")))
 
     def _fail(self, error: Exception) -> None:
@@ -130,6 +156,10 @@ class Tape:
         self._warn(f"cannot write {self.path}: {error}; this run cannot be replayed")
 
     def leave(self) -> None:
+        self._sends += 1
+        self._write()
+
+    def _write(self) -> None:
         """Write the pending lines."""
         lines = self._lines
         self._lines = []
@@ -148,10 +178,10 @@ class Tape:
         return int((asyncio.get_running_loop().time() - self._began_s) * 1e6)
 
     def now(self) -> float:
-        return self._now_us / 1e6
+        return (self._now_us + self.record_value(NOW, self._computed_us)) / 1e6
 
     async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
-        with self._turns.asking() as asked:
+        with Request(self._turns) as asked:
             try:
                 result = await work
             except CommError as error:
@@ -163,8 +193,15 @@ class Tape:
             self._record_event(key, waited=asked.waited, outcome=outcome)
             return result
 
-    async def compute(self, key: Key, work: Awaitable[R]) -> R:
-        with self._turns.asking() as asked:
+    async def compute(self, work: Awaitable[R]) -> R:
+        try:
+            return await self._turns.compute(work)
+        finally:
+            self._computed_us = max(0, self._elapsed_us() - self._now_us)
+            self._computed_sends = self._sends
+
+    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
+        with Request(self._turns) as asked:
             try:
                 result = await work
             except GossamerError:  # the replay raises it again
@@ -177,7 +214,7 @@ class Tape:
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
         checksum: int | None = None
-        with self._turns.asking() as asked:
+        with Request(self._turns) as asked:
             try:
                 checksum = await work
                 await asked.turn()
@@ -185,27 +222,37 @@ class Tape:
                 self._pass_boundary(completed, checksum, waited=asked.waited)
                 raise
             self._pass_boundary(completed, checksum, waited=asked.waited)
-            self.leave()
+            self._write()
 
     def _pass_boundary(self, completed: int, checksum: int | None, *, waited: bool) -> None:
         self._append({"at": completed, "sum": checksum})
         self._record_event(("boundary",), waited=waited)
 
     def record_value(self, key: Key, value: R) -> R:
-        if self._views.get(key) != value:
+        if self._views.get(key) == value:
+            self._unchanged[key] += 1
+        else:
             self._views[key] = value
-            self._record_event(key, waited=False, outcome=value)
+            self._record_news(key, value)
         return value
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:
         letter = take()
-        if letter is not None:
-            outcome: object = letter.step
-            if self._process_ids.get(letter.src) != letter.process_id:
-                self._process_ids[letter.src] = letter.process_id
-                outcome = [letter.step, letter.process_id.hex()]
-            self._record_event(key, waited=False, outcome=outcome)
+        if letter is None:
+            self._unchanged[key] += 1
+            return None
+        outcome: object = letter.step
+        if self._process_ids.get(letter.src) != letter.process_id:
+            self._process_ids[letter.src] = letter.process_id
+            outcome = [letter.step, letter.process_id.hex()]
+        self._record_news(key, outcome, sends=self._computed_sends)
         return letter
+
+    def _record_news(self, key: Key, outcome: object, *, sends: int = 0) -> None:
+        counts = [self._unchanged.pop(key, 0), sends]
+        while counts and not counts[-1]:
+            counts.pop()
+        self._append([self._number(key), -1, outcome, *counts])
 
     def _record_event(self, key: Key, *, waited: bool, outcome: object = None) -> None:
         number = self._number(key)
@@ -213,6 +260,7 @@ class Tape:
         if waited:
             passed_us = max(1, self._elapsed_us() - self._now_us)
             self._now_us += passed_us
+            self._begin_turn()
         if outcome is not None:
             line = json.dumps([number, passed_us, outcome], separators=(",", ":"))
         else:
@@ -231,89 +279,6 @@ class Tape:
             number = self._numbers[key] = len(self._numbers)
             self._lines.append(json.dumps(key, separators=(",", ":")))
         return number
-
-
-class _Turns:
-    """Lets the events of a process take effect one after the other.
-
-    An event wakes a task, which may wake others of its worker. Until these have run no other event
-    is let through, so that a replay, which does the same, has them run in the same order.
-    """
-
-    def __init__(self) -> None:
-        self._num_open = 0
-        self._hops_left = 0
-        self._queue: deque[asyncio.Future[None]] = deque()
-
-    def asking(self) -> _Request:
-        """Return the context manager for one request of a task."""
-        return _Request(self)
-
-    def begin(self) -> None:
-        """Register a task's request."""
-        self._num_open += 1
-        self._note_activity()
-
-    def end(self) -> None:
-        """Unregister a request that was answered or cancelled."""
-        self._num_open -= 1
-
-    async def wait(self) -> None:
-        """Wait until nothing that another event has woken is left to run."""
-        if self._hops_left:
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._queue.append(turn)
-            await turn
-        self._note_activity()
-
-    def _note_activity(self) -> None:
-        """Note that tasks run now. With one open request no other event can come in between."""
-        if self._hops_left:
-            self._hops_left = HOPS
-        elif self._num_open > 1:
-            self._hops_left = HOPS
-            asyncio.get_running_loop().call_soon(self._hop)
-
-    def _hop(self) -> None:
-        self._hops_left -= 1
-        if not self._hops_left:
-            while self._queue and self._queue[0].done():  # its waiter was cancelled
-                self._queue.popleft()
-            if not self._queue:
-                return
-            self._queue.popleft().set_result(None)
-            self._hops_left = HOPS
-        asyncio.get_running_loop().call_soon(self._hop)
-
-
-class _Request:
-    """One request of a task to its context.
-
-    Attributes:
-        waited: whether the task has waited for the answer, so that others ran meanwhile.
-    """
-
-    def __init__(self, turns: _Turns) -> None:
-        self._turns = turns
-        self.waited = False
-
-    def __enter__(self) -> _Request:
-        self._turns.begin()
-        self._mark = asyncio.get_running_loop().call_soon(self._has_waited)
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._mark.cancel()
-        self._turns.end()
-
-    def _has_waited(self) -> None:
-        self.waited = True
-
-    async def turn(self) -> None:
-        """Wait until the answer may take effect."""
-        self._mark.cancel()
-        if self.waited:
-            await self._turns.wait()
 
 
 def _cut_torn_line(file: int) -> None:
