@@ -11,7 +11,8 @@ Once registered it stays, so tests that need it have a process of their own, whi
 
     python tests/toy_device.py FILE [PYTEST OPTIONS]
 
-Streams, pinned memory, autocast and compilation are not covered.
+Streams do their work at once, and only note how they are used. Pinned memory, autocast and
+compilation are not covered.
 """
 
 from __future__ import annotations
@@ -40,10 +41,54 @@ crossings: list[int] = []
 """The bytes of each copy between the device and host memory, in either direction."""
 
 
+class Stream:
+    """A queue of the device's work.
+
+    Attributes:
+        num_uses: operations, copies and waits, each of which would come behind all queued work.
+        is_done: somebody has waited for it since its last operation.
+    """
+
+    def __init__(self, device: object = None) -> None:
+        self.num_uses = 0
+        self.is_done = True
+
+    @property
+    def device(self) -> torch.device:
+        return torch.device("toy", 0)
+
+    def queue(self) -> None:
+        self.num_uses += 1
+        self.is_done = False
+
+    def synchronize(self) -> None:
+        self.num_uses += 1
+        self.is_done = True
+
+
+default_stream = Stream()
+
+
+def _current_stream() -> Stream:
+    return getattr(_thread, "stream", default_stream)
+
+
 class Module:
     """What `torch.toy` is."""
 
     free_bytes = 1 << 30  # set by tests
+    Stream = Stream
+
+    def current_stream(self, device: object = None) -> Stream:
+        return _current_stream()
+
+    @contextmanager
+    def stream(self, stream: Stream) -> Iterator[None]:
+        before, _thread.stream = _current_stream(), stream
+        try:
+            yield
+        finally:
+            _thread.stream = before
 
     def is_initialized(self) -> bool:
         return True
@@ -141,7 +186,11 @@ class ToyTensor(torch.Tensor):
         assert other.shape == self.shape
         self.raw, self.left = _raw(other), not isinstance(other, ToyTensor)
 
+    def record_stream(self, stream: object) -> None:
+        """Its memory is the CPU's, which no stream reuses."""
+
     def tolist(self) -> Any:
+        _current_stream().synchronize()
         crossings.append(self.nbytes)
         return self.raw.tolist()
 
@@ -161,6 +210,8 @@ def _raw(value: Any) -> Any:
 
 
 def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
+    if not func.is_view:
+        _current_stream().queue()
     if func is aten.copy_.default:
         return _copy_from(args[1], args[0])
     if func is aten._local_scalar_dense.default:  # item()

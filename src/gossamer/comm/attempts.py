@@ -15,6 +15,7 @@ from gossamer.comm.context import Context, Transfer
 from gossamer.comm.receiving import Missed, receive_all, receive_contributions
 from gossamer.comm.segments import Flight, Pipeline, average_chunk
 from gossamer.comm.tags import Tag
+from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import new_like
 
 
@@ -37,8 +38,12 @@ class _Attempt:
         self._missed = missed
         self._peers = [worker for worker in members if worker != ctx.worker]
         first = pipeline.segments[0]
-        self._checks_means = first.goes_by_blocks and not (first.pieces or tag.attempt)
+        is_sharded = isinstance(first.values, ShardedTensor)  # each look would wait for its ranks
+        self._checks_means = (first.goes_by_blocks or is_sharded) and not (
+            first.pieces or tag.attempt
+        )
         self._kept: list[tuple[Flight, Averaged]] = []  # own means that `adopt` needs
+        self._digests: list[tuple[int, Digest]] = []  # with their owners
         self.is_intact = True
         self.checksums: dict[int, list[int]] = {owner: [] for owner in members}
         self.sent: list[dict[int, Transfer]] = []
@@ -54,7 +59,20 @@ class _Attempt:
 
     def _note(self, owner: int, digest: Digest) -> None:
         self.is_intact &= digest.is_finite
-        self.checksums[owner].append(digest.checksum)
+        self._digests.append((owner, digest))
+
+    async def _collect_digests(self) -> None:
+        """Note the checksums; a site waits for its ranks only now."""
+        if pending := [digest for _, digest in self._digests if digest.is_pending]:
+            await self._ctx.compute(_collect, pending)
+        for owner, digest in self._digests:
+            self.is_intact &= digest.is_finite
+            self.checksums[owner].append(digest.checksum)
+
+
+def _collect(digests: list[Digest]) -> None:
+    for digest in digests:
+        digest.collect()
 
 
 class TwoPhaseAttempt(_Attempt):
@@ -71,6 +89,7 @@ class TwoPhaseAttempt(_Attempt):
                 taken += 1
         for index in range(taken, count):
             await self._take_means(index)
+        await self._collect_digests()
 
     async def adopt(self) -> None:
         """After the vote: feed the encoding errors back, if the coding does that."""
@@ -116,6 +135,7 @@ class OnePhaseAttempt(_Attempt):
         """Average all segments."""
         for index in range(len(self._pipeline)):
             await self._average(index)
+        await self._collect_digests()
 
     async def adopt(self) -> None:
         """After the vote: write the last means to their segments."""
@@ -130,9 +150,10 @@ class OnePhaseAttempt(_Attempt):
         if not self.is_intact:
             return
         out = mine = received[self._ctx.worker]
-        if is_kept and type(mine) is Tensor:
-            out = received[self._peers[0]]
-        elif is_kept:  # the peer's values may lie on other ranks of this site
+        theirs = received[self._peers[0]]
+        if is_kept and (not isinstance(mine, ShardedTensor) or mine.lies_like(theirs)):
+            out = theirs
+        elif is_kept:  # the peer's values lie on other ranks of this site
             out = await self._ctx.compute(new_like, mine)
         digest = Digest(out, checks_finite=True)  # no peer will see a mean that has overflowed
         mean = await average_chunk(self._ctx, flight, received, digest, out=out)

@@ -8,7 +8,7 @@ pairs and neighbours refuse it. A process warns of the first invalid tensor from
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -42,6 +42,8 @@ def checksum(values: Tensor) -> int:
 class Digest:
     """The `checksum` of a vector, taken block by block while each is still in the cache.
 
+    The ranks of a site take it on their own, and `collect` waits for them.
+
     Attributes:
         is_finite: false if `checks_finite`, and a value is not.
     """
@@ -51,9 +53,25 @@ class Digest:
         self._checks_finite = checks_finite
         self.checksum = 0
         self.is_finite = True
+        self._of_ranks: Callable[[], list[tuple[int, bool]]] | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        """Return whether the attributes are not final before `collect`."""
+        return self._of_ranks is not None
+
+    def collect(self) -> None:
+        """Wait for the parts that the ranks of a site have taken."""
+        if self._of_ranks is not None:
+            sums, are_finite = zip(*self._of_ranks(), strict=True)
+            self.checksum, self.is_finite = sum(sums) % 2**64, all(are_finite)
+            self._of_ranks = None
 
     def add(self, block: Tensor) -> None:
         """Add the whole vector, or a block that begins at a multiple of 8 bytes."""
+        if isinstance(block, ShardedTensor) and block.numel() > _FEW:  # it has no blocks
+            self._of_ranks = block.group.ask(_digest_of_runs, block, self._checks_finite)
+            return
         if self._checks_finite and not is_finite(block):
             self.is_finite = False
         added = checksum(block) if block.numel() == self._numel else _sum_of_words(block)
@@ -85,6 +103,11 @@ def _sum_of_runs(group: ShardGroup, values: LocalShard) -> int:
     size = values.local.element_size()
     runs = values.placement.shifted_runs(group.rank, max(8 // size, 1))
     return sum(_sum_of_words(values.local[own], start * size) for start, own in runs)
+
+
+@on_ranks
+def _digest_of_runs(group: ShardGroup, values: LocalShard, checks_finite: bool) -> tuple[int, bool]:
+    return _sum_of_runs(group, values), not checks_finite or is_finite(values.local)
 
 
 def check_alike(payload: Tensor, like: Tensor) -> None:

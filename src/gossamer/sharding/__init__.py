@@ -6,13 +6,13 @@ site has one lease, one vote and one view, and no process holds the whole model.
 
 `placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
 has the handle with its operations. `elementwise` makes one command of a whole function. `channels`
-carry the commands, and `crc` sums up bytes that lie on several ranks.
+carry the commands, `moves` the values, and `crc` sums up bytes that lie on several ranks.
 May import `errors` and `utils`.
 """
 
 from gossamer.sharding.elementwise import elementwise
-from gossamer.sharding.group import LocalShard, ShardGroup, ShardJob, on_ranks
-from gossamer.sharding.placement import Placement
+from gossamer.sharding.group import ShardGroup, ShardJob, on_ranks
+from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.sharding.tensor import (
     ShardedTensor,
     adopted,

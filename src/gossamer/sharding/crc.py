@@ -13,7 +13,8 @@ from operator import xor
 
 from torch import Tensor
 
-from gossamer.sharding.group import LocalShard, ShardGroup, on_ranks
+from gossamer.sharding.group import ShardGroup, on_ranks
+from gossamer.sharding.placement import LocalShard
 from gossamer.sharding.tensor import ShardedTensor
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.pieces import host_pieces

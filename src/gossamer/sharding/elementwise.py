@@ -8,7 +8,8 @@ from typing import Any, TypeVar, cast
 
 from torch import Tensor
 
-from gossamer.sharding.group import LocalShard, ShardGroup, on_ranks
+from gossamer.sharding.group import ShardGroup, on_ranks
+from gossamer.sharding.placement import LocalShard
 from gossamer.sharding.tensor import ShardedTensor
 from gossamer.utils.tensors import as_one_call
 

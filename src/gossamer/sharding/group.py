@@ -1,11 +1,11 @@
 """The ranks of a site as one machine: the first calls a function, and all of them run it.
 
 A command is a line of JSON to each rank (`channels`). Ranks obey in the order in which rank 0 has
-commanded. They answer a `call`; after a `post` rank 0 does its own part and goes on. A rank on
-which a posted command fails obeys no more, and answers each call with that failure.
+commanded. They answer a `call`; after a `post` or an `ask` rank 0 does its own part and goes on. A
+rank on which such a command fails obeys no more, and answers each call with that failure.
 
 Ranks exchange values only in a `transfer`. It begins when all earlier commands have succeeded,
-and allocates nothing on the host: a function that fails on one rank leaves none waiting.
+and allocates little on the host: a function that fails on one rank leaves none waiting.
 
 On a GPU each rank obeys on a stream of its own, and a command ends when that stream has done it. So
 it never waits for training, and other threads may use its results at once.
@@ -32,7 +32,8 @@ from torch import Tensor
 import gossamer.errors
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.sharding.channels import Channel, connect_channels
-from gossamer.sharding.placement import Placement
+from gossamer.sharding.moves import move_values
+from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
@@ -41,7 +42,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
 _LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving
-_CALL, _POST = "?", "!"  # a command's first character
+_CALL, _POST, _ASK = "?", "!", "&"  # a command's first character
 _LINE, _VALUES = 0, 1  # gloo's tags
 _POLL_S, _POLL_MAX_S = 0.001, 0.05
 _EXPECTED = (
@@ -69,13 +70,6 @@ def _function(name: str) -> Callable[..., Any]:
     if name not in _FUNCTIONS and name.startswith("gossamer."):
         importlib.import_module(name.partition(":")[0])  # only rank 0 has needed it
     return _FUNCTIONS[name]
-
-
-class LocalShard(NamedTuple):
-    """One rank's part of a sharded tensor: the placement of all elements, and its own, flat."""
-
-    placement: Placement
-    local: Tensor
 
 
 class Stored(NamedTuple):
@@ -123,6 +117,7 @@ class ShardGroup:
         self._backend = backend
         self._channels: dict[int, Channel] = {}  # from the first command on
         self._has_posted = False  # since the last call
+        self._asked: dict[int, list[Any]] = {}  # by key, the results of `ask` since then
         self._shards: dict[int, LocalShard] = {}
         self._keys = itertools.count(1)  # of results; those of `store` are negative
         self._own_keys = itertools.count(-1, -1)
@@ -171,27 +166,8 @@ class ShardGroup:
 
     def move(self, source: LocalShard, target: LocalShard) -> None:
         """Do this rank's part of a `transfer`."""
-        read = written = 0
-        transfers, staged = [], []
         with self._ranks_alive():
-            for length, sender, receiver in source.placement.moves(target.placement, self.rank):
-                values = source.local[read : read + length]
-                room = target.local[written : written + length]
-                read += length * (sender == self.rank)
-                written += length * (receiver == self.rank)
-                if sender == receiver:
-                    room.copy_(values)
-                elif sender == self.rank:
-                    raw = values.cpu().view(torch.uint8)
-                    transfers.append(self._backend.send([raw], receiver, _VALUES))
-                else:
-                    host = room if room.is_cpu else torch.empty_like(room, device="cpu")
-                    staged += [] if host is room else [(room, host)]
-                    transfers.append(self._backend.recv([host.view(torch.uint8)], sender, _VALUES))
-            for transfer in transfers:
-                transfer.wait()
-        for room, host in staged:
-            room.copy_(host)
+            move_values(self._backend, _VALUES, source, target)
 
     def close(self) -> None:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
@@ -233,6 +209,21 @@ class ShardGroup:
         result = self._command(_POST, function, args)
         return result if isinstance(result, Stored) else None
 
+    def ask(self, function: Callable[..., Any], *args: Any) -> Callable[[], list[Any]]:
+        """Post a function, and return one that waits for the list of the ranks' results.
+
+        They come with the replies to the next call, so any number of them takes one wait.
+        """
+        self.num_posts += 1
+        results: list[Any] = self._command(_ASK, function, args)
+
+        def wait() -> list[Any]:
+            if len(results) < self.size:
+                self.finish()
+            return results
+
+        return wait
+
     def finish(self) -> None:
         """Wait until all ranks have done the commands that were posted. Raises `RunFailed`."""
         if self._has_posted:
@@ -242,7 +233,7 @@ class ShardGroup:
         """Copy each source to its target, which has the same type and any placement."""
         with self._lock:
             self.finish()
-            self.call(_move, pairs)
+            self.post(_move, pairs)
 
     def _command(self, kind: str, function: Callable[..., Any], args: Sequence[Any]) -> Any:
         plain: list[Tensor] = []
@@ -258,7 +249,7 @@ class ShardGroup:
             key = next(self._keys)
             released = [self._released.popleft() for _ in range(len(self._released))]
             line = f'{kind}["{_name_of(function)}",{key},{released},{arguments}]'
-            self._has_posted |= kind == _POST
+            self._has_posted |= kind != _CALL
             self._send(line)
             try:
                 result = self._run(line, plain)
@@ -267,6 +258,8 @@ class ShardGroup:
                 if kind == _CALL:  # unread replies would be taken for those of the next call
                     self._replies(key, has_failed=True)
                 raise
+            if kind == _ASK:
+                return self._asked[key]
             replies = self._replies(key, has_failed=False) if kind == _CALL else []
         if isinstance(result, LocalShard):
             return Stored(key, result)
@@ -278,7 +271,9 @@ class ShardGroup:
         if failures := [reply["failure"] for reply in replies if "failure" in reply]:
             self._failure = RunFailed(failures[0])
             raise self._failure
-        self._has_posted = False
+        for asked, results in self._asked.items():
+            results += [reply["asked"][str(asked)][0] for reply in replies]
+        self._asked, self._has_posted = {}, False
         if any(reply["left"] for reply in replies):
             self._failure = _ended("it has left the run")
         errors = [reply["error"] for reply in replies if "error" in reply]
@@ -350,14 +345,15 @@ class ShardGroup:
 
     def _answer(self, line: str, *, leaves: bool) -> None:
         """Run a call, and reply. After an error that nobody expects, this rank serves no more."""
-        reply: dict[str, Any] = {"left": leaves}
+        reply: dict[str, Any] = {"left": leaves, "asked": self._asked}
+        self._asked = {}
         try:
             result = self._run(line)
             reply["result"] = None if isinstance(result, LocalShard) else result
         except _EXPECTED as error:
             reply["error"] = self._described(error)
         except BaseException as error:  # the first rank waits for a reply in any case
-            reply = {"left": True, "error": self._described(error)}
+            reply |= {"left": True, "error": self._described(error)}
             raise
         finally:
             self._send(json.dumps(reply, default=_encoded))
@@ -376,6 +372,8 @@ class ShardGroup:
             result = _function(name)(self, *args)
         if isinstance(result, LocalShard):
             self._shards[key] = result
+        elif line.startswith(_ASK):
+            self._asked[key] = [result]
         return result
 
     def _decoded(self, line: str, plain: Sequence[Tensor] = ()) -> Any:

@@ -6,11 +6,12 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+from torch import Tensor
 
 Numbers = NDArray[np.int64]
 F = TypeVar("F", bound=Callable[..., Any])
@@ -174,3 +175,10 @@ class Placement:
         )
         own = (sources == rank) | (targets == rank)
         yield from zip(*(v[own].tolist() for v in (np.diff(edges), sources, targets)), strict=True)
+
+
+class LocalShard(NamedTuple):
+    """One rank's part of a sharded tensor: the placement of all elements, and its own, flat."""
+
+    placement: Placement
+    local: Tensor

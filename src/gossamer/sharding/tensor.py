@@ -12,7 +12,7 @@ import logging
 import math
 import weakref
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, reduce
 from typing import Any, Self
 
 import numpy as np
@@ -22,15 +22,16 @@ from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
-from gossamer.sharding.group import Handle, LocalShard, OnFirstRank, ShardGroup, Stored, on_ranks
-from gossamer.sharding.placement import Placement
+from gossamer.sharding.group import Handle, OnFirstRank, ShardGroup, Stored, on_ranks
+from gossamer.sharding.placement import LocalShard, Placement
+from gossamer.utils.host_memory import HUGE_PAGE_BYTES, returned_memory
 from gossamer.utils.tensors import raw_bytes
 
 FEW_VALUES = 2048  # a new tensor of fewer, such as flags or counters, is a plain one
 _MANY_VALUES = 1 << 22  # gathering more is worth a warning
 
 _POINTWISE = {"copy_", "zero_", "fill_", "_to_copy"} | {
-    f"{kind}_like" for kind in ("empty", "zeros", "ones", "full")
+    f"{kind}_like" for kind in ("zeros", "ones", "full")
 }
 _NEW = {"new_empty": None, "new_zeros": 0, "new_ones": 1, "new_full": None}  # with their values
 # Reductions that give their result when they are applied to the ranks' results again.
@@ -121,6 +122,10 @@ class ShardedTensor(Tensor, Handle):
             result = _view(op, named)
         elif named.get("device") not in (None, _HOST):
             pass
+        elif op is torch.ops.aten.empty_like.default:
+            like = named["self"]
+            empty = posted(like.group, _allocate_like, like, named.get("dtype") or like.dtype)
+            result = _reshaped(empty, like.shape)
         elif name in _POINTWISE or (torch.Tag.pointwise in op.tags and name != "equal"):
             result = _pointwise(op, named)
         elif name in _NEW:
@@ -374,11 +379,23 @@ def _warn_of_gathering(name: str) -> None:
 # -------------------------------------------------------------------------------- on the ranks
 
 
+def _empty(numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return a flat tensor without values; a large one on the host in `returned_memory`."""
+    if device.type == "cpu" and numel * dtype.itemsize >= HUGE_PAGE_BYTES:
+        return returned_memory(numel * dtype.itemsize).view(dtype)
+    return torch.empty(numel, dtype=dtype, device=device)
+
+
+@on_ranks
+def _allocate_like(group: ShardGroup, like: LocalShard, dtype: torch.dtype) -> LocalShard:
+    return LocalShard(like.placement, _empty(like.local.numel(), dtype, like.local.device))
+
+
 @on_ranks
 def _allocate(
     group: ShardGroup, placement: Placement, dtype: torch.dtype, value: float | None
 ) -> LocalShard:
-    local = torch.empty(placement.local_numel(group.rank), dtype=dtype, device=group.device)
+    local = _empty(placement.local_numel(group.rank), dtype, group.device)
     return LocalShard(placement, local if value is None else local.fill_(value))
 
 
@@ -395,7 +412,9 @@ def _own_bytes(group: ShardGroup, values: LocalShard) -> str:
 
 @on_ranks
 def _concatenate(group: ShardGroup, shards: list[LocalShard]) -> LocalShard:
-    local = torch.cat([shard.local.to(group.device) for shard in shards])
+    parts = [shard.local.to(group.device) for shard in shards]
+    dtype = reduce(torch.promote_types, {part.dtype for part in parts})
+    local = torch.cat(parts, out=_empty(sum(part.numel() for part in parts), dtype, group.device))
     return LocalShard(Placement.joined(shard.placement for shard in shards), local)
 
 

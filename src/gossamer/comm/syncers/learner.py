@@ -27,6 +27,7 @@ from gossamer.comm.syncers.shards import (
     in_charge,
 )
 from gossamer.mixing.fragments import Fragment
+from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter, subtract_from_
 
 _SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
@@ -239,6 +240,8 @@ class LearnerFragments:
         """
         parameters = self.ctx.replica.parameters
         scatter(self.state.anchor, part.slices, values)
+        if isinstance(parameters, ShardedTensor):  # each value is on its own rank now
+            values = gather(self.state.anchor, part.slices)
         if sent is not None and not values.is_meta:
             values = subtract_from_(parameters, part.slices, sent).add_(values)
         if self.rule.blend:
