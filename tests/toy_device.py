@@ -45,12 +45,12 @@ class Stream:
     """A queue of the device's work.
 
     Attributes:
-        num_uses: operations, copies and waits, each of which would come behind all queued work.
+        users: names of the threads that have computed, copied or waited, behind all queued work.
         is_done: somebody has waited for it since its last operation.
     """
 
     def __init__(self, device: object = None) -> None:
-        self.num_uses = 0
+        self.users: set[str] = set()
         self.is_done = True
 
     @property
@@ -58,11 +58,11 @@ class Stream:
         return torch.device("toy", 0)
 
     def queue(self) -> None:
-        self.num_uses += 1
+        self.users.add(threading.current_thread().name)
         self.is_done = False
 
     def synchronize(self) -> None:
-        self.num_uses += 1
+        self.users.add(threading.current_thread().name)
         self.is_done = True
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +22,6 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.job import Job
-from gossamer.cluster.join.process_group import GroupSite
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
@@ -50,9 +49,11 @@ from gossamer.training.batches import each_tensor, moved
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import torch_stream
+from gossamer.utils.streams import on_stream
 from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
-from toy_device import Module, ToyTensor, crossings, unset_threads
+from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
+from toy_device import Module, Stream, ToyTensor, crossings, default_stream, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])
 
@@ -400,29 +401,47 @@ def test_a_syncer_needs_no_room_on_the_device(
     assert syncer.job.configuration == job.configuration
 
 
-def test_a_site_talks_in_host_memory_whatever_the_default_device(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_site_talks_in_host_memory_whatever_the_default_device() -> None:
     """A rank that used the group of the GPUs would wait for ever for one that uses gloo's."""
-    sent: list[Tensor] = []
 
-    def broadcast(tensor: Tensor, src: int, group: object) -> None:
-        assert group == "gloo"
-        assert tensor.is_cpu
-        if site.is_leader:
-            sent.append(tensor.clone())
-        else:
-            tensor.copy_(sent.pop(0))
+    def talk(site: ThreadSite) -> tuple[object, object]:
+        with torch.device("toy"), closing(site):
+            return site.broadcast(lambda: {"steps": 3}), site.sum([1.0])
 
-    monkeypatch.setattr(torch.distributed, "broadcast", broadcast)
-    monkeypatch.setattr(torch.distributed, "all_reduce", lambda t, group: sent.append(t))
-    site = GroupSite.__new__(GroupSite)
-    site._ranks, site._group, site._control = [0, 1], "nccl", "gloo"
-    with default_device("toy"):
-        for site.is_leader in (True, False):
-            assert site.broadcast(lambda: {"steps": 3}) == {"steps": 3}
-        site.sum([1.0])
-    assert sent.pop().is_cpu
+    default_stream.users.clear()
+    with ThreadPoolExecutor(2) as two:
+        assert list(two.map(talk, thread_sites(2))) == [({"steps": 3}, [2.0])] * 2
+    assert not default_stream.users
+
+
+@pytest.mark.parametrize(
+    ("name", "codec"), [("factored_gossip", "none"), ("diloco", "int4"), ("local_mixvr", "none")]
+)
+def test_the_ranks_of_a_site_work_on_streams_of_their_own(
+    name: str, codec: str, tmp_path: Path
+) -> None:
+    """On the default stream Mix1 would wait for the training steps that are queued there."""
+    method = METHODS[name](inner_steps=2, codec=codec)
+    expected = train_sites(tmp_path / "cpu", method, (1, 1)).weights
+    default_stream.users.clear()
+    assert torch.equal(train_sites(tmp_path / "toy", method, (2, 1), "toy").weights, expected)
+    assert default_stream.users
+    assert all(thread.startswith(LOOP_THREAD) for thread in default_stream.users)
+
+
+def test_streams_hand_a_sites_values_over_when_they_are_done() -> None:
+    def hand_over(site: ThreadSite) -> None:
+        with closing(site), on_stream(training := Stream()):
+            whole = site.combine(torch.ones(2, device="toy"), ((4,),))
+            assert not training.is_done
+            site.barrier()
+            assert training.is_done
+            (share,) = site.divide([(whole.add_(1), ((4,),))] if site.is_leader else [])
+            assert site._shards._stream.users and site._shards._stream.is_done
+            assert share.tolist() == [2, 2]
+
+    with ThreadPoolExecutor(2) as two:
+        list(two.map(hand_over, thread_sites(2)))
 
 
 @pytest.mark.parametrize("is_default", [False, True])

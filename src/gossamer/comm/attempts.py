@@ -38,10 +38,8 @@ class _Attempt:
         self._missed = missed
         self._peers = [worker for worker in members if worker != ctx.worker]
         first = pipeline.segments[0]
-        is_sharded = isinstance(first.values, ShardedTensor)  # each look would wait for its ranks
-        self._checks_means = (first.goes_by_blocks or is_sharded) and not (
-            first.pieces or tag.attempt
-        )
+        is_costly_to_read = first.goes_by_blocks or isinstance(first.values, ShardedTensor)
+        self._checks_means = is_costly_to_read and not (first.pieces or tag.attempt)
         self._kept: list[tuple[Flight, Averaged]] = []  # own means that `adopt` needs
         self._digests: list[tuple[int, Digest]] = []  # with their owners
         self.is_intact = True

@@ -18,6 +18,7 @@ import torch
 _LENGTH_BYTES = 8
 _FRAME_BYTES = 1024  # of gloo: most messages fit; the rest of a longer one follows
 _UNCONFIRMED_MAX = 64  # frames by which a sender on gloo may be ahead
+_CLOSED = "its connection has closed"
 
 
 class Channel(Protocol):
@@ -97,7 +98,7 @@ class _SocketChannel:
         with suppress(ValueError):  # another thread has closed this side
             if len(data := self._reader.read(num_bytes)) == num_bytes:
                 return data
-        raise ConnectionError("its connection has closed")
+        raise ConnectionError(_CLOSED)
 
     def close(self) -> None:
         with suppress(OSError):  # forked processes, such as a data loader's, hold the socket too
@@ -116,7 +117,7 @@ class _GlooChannel:
         first = _length_of(message) + message[:_FRAME_BYTES].ljust(_FRAME_BYTES)
         for frame in filter(None, (first, message[_FRAME_BYTES:])):
             data = torch.frombuffer(bytearray(frame), dtype=torch.uint8)
-            self._unconfirmed.append(self._backend.send([data], *self._address))
+            self._unconfirmed.append(self._open().send([data], *self._address))
         while len(self._unconfirmed) > _UNCONFIRMED_MAX:
             self._unconfirmed.popleft().wait()
 
@@ -128,10 +129,17 @@ class _GlooChannel:
 
     def _read(self, num_bytes: int) -> bytes:
         data = bytearray(num_bytes)
-        self._backend.recv([torch.frombuffer(data, dtype=torch.uint8)], *self._address).wait()
+        self._open().recv([torch.frombuffer(data, dtype=torch.uint8)], *self._address).wait()
         return bytes(data)
+
+    def _open(self) -> Any:
+        if self._backend is None:
+            raise ConnectionError(_CLOSED)
+        return self._backend
 
     def close(self) -> None:
         with suppress(RuntimeError):  # the other process has ended
             while self._unconfirmed:
                 self._unconfirmed.popleft().wait()
+        self._unconfirmed.clear()
+        self._backend = None  # a group closes its connections with the last reference to it

@@ -31,6 +31,7 @@ from gossamer.cluster.join.site import (
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
 from gossamer.migrations.site_names import ReleasedSiteNames
+from gossamer.sharding.channels import connect_channels
 from gossamer.sharding.placement import Placement, rows_of_rank
 from gossamer.utils.streams import used_here
 
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 SIGN_EVERY_S = 10.0
 CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
+_CHANNELS_TAG = 1  # `dist.send` has 0
 
 _log = logging.getLogger(__name__)
 
@@ -91,9 +93,9 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
 class GroupSite(ReleasedSiteNames):
     """The processes of a process group; its rank 0 is the leader. See `Site`.
 
-    They wait for each other in a second group, which uses gloo. There the process that waits for
-    the other sites sends a keepalive at short intervals, and no watchdog ends a long wait. If a
-    process dies, its connections close, which ends the wait of the others.
+    They wait for each other on the `channels` of a second group, which uses gloo. There the process
+    that waits for the other sites sends a keepalive at short intervals, and no watchdog ends a long
+    wait. If a process dies, its connections close, which ends the wait of the others.
 
     A third group carries the operations on sharded vectors, which other threads do at any time.
 
@@ -115,6 +117,7 @@ class GroupSite(ReleasedSiteNames):
         with _connecting():
             self._control: dist.ProcessGroup | None = self._new_group()
             self._for_shards = self._new_group()
+            self._channels = connect_channels(self._control, _CHANNELS_TAG) if self.size > 1 else {}
         self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
         self._checked: set[DeviceMesh] = set()  # membership tests only
 
@@ -253,7 +256,9 @@ class GroupSite(ReleasedSiteNames):
         return data
 
     def copy_first(self, vector: Tensor) -> None:
-        self._broadcast_tensor(vector)
+        if vector.numel():
+            with self._peers_alive():
+                dist.broadcast(vector.view(torch.uint8), self._ranks[0], self._group_for(vector))
 
     def barrier(self) -> None:
         if self._shards is not None:
@@ -274,20 +279,9 @@ class GroupSite(ReleasedSiteNames):
             )
         self._checked.add(mesh)
 
-    def _broadcast_tensor(self, flat: Tensor) -> None:
-        """Broadcast a contiguous tensor from rank 0 to the site's others."""
-        if flat.numel():
-            group = self._group_for(flat)
-            with self._peers_alive():
-                dist.broadcast(flat.view(torch.uint8), src=self._ranks[0], group=group)
-
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if not self.is_leader:
-            length = torch.empty(1, dtype=torch.int64, device="cpu")
-            self._broadcast_tensor(length)
-            text = torch.empty(int(length), dtype=torch.uint8, device="cpu")
-            self._broadcast_tensor(text)
-            message = json.loads(bytes(text.tolist()))
+            (message,) = self._hear()
             if (error := raisable(message["error"])) is not None:
                 raise error
             value: dict[str, Any] = message["value"]
@@ -299,20 +293,36 @@ class GroupSite(ReleasedSiteNames):
             value = {}
             failure = error
         message = {"value": value, "error": None if failure is None else described(failure)}
-        text = torch.frombuffer(bytearray(json.dumps(message).encode()), dtype=torch.uint8)
-        self._broadcast_tensor(torch.tensor([len(text)], device="cpu"))
-        self._broadcast_tensor(text)
+        self._tell(message)
         if failure is not None:
             raise failure
         return value
 
     def sum(self, values: Sequence[float]) -> list[float]:
-        total = torch.tensor(values, dtype=torch.float64, device="cpu")
+        own = [float(value) for value in values]
+        if self.is_leader:
+            totals = [sum(column) for column in zip(own, *self._hear(), strict=True)]
+            self._tell(totals)
+        else:
+            self._tell(own)
+            (totals,) = self._hear()
+        return totals
+
+    def _tell(self, message: object) -> None:
+        """Send JSON from rank 0 to the others, or from one of those to rank 0."""
+        data = json.dumps(message).encode()
         with self._peers_alive():
-            dist.all_reduce(total, group=self._control)
-        return total.tolist()
+            for channel in self._channels.values():
+                channel.send(data)
+
+    def _hear(self) -> list[Any]:
+        """Return what rank 0 has told; there, what each of the others has."""
+        with self._peers_alive():
+            return [json.loads(channel.receive()) for channel in self._channels.values()]
 
     def close(self) -> None:
+        for channel in self._channels.values():
+            channel.close()
         # A program without `run.finish` may have destroyed all groups before its end.
         destroys = self._control is not None and self._is_everybody and dist.is_initialized()
         if destroys:  # first, as that ends the waits of the others, and the first may yet save
@@ -330,7 +340,7 @@ class GroupSite(ReleasedSiteNames):
         """Raise `RunFailed` if another process of the site has ended."""
         try:
             yield
-        except RuntimeError as error:
+        except (OSError, RuntimeError) as error:
             raise RunFailed(
                 f"a process of this site has ended, or has left the run: {error}. Start the whole "
                 f"site again, as `torchrun --max-restarts` does, and it rejoins"
