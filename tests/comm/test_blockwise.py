@@ -20,8 +20,10 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import NonFiniteError, PayloadCorrupt
 from gossamer.runtime.context import WorkerContext
+from gossamer.sharding import gathered
 from gossamer.testing import run_workers
 from gossamer.training import layout
+from harnesses.shard_groups import shard_groups, sharded
 
 NUMEL = 3001
 
@@ -83,9 +85,10 @@ def test_a_digest_of_blocks_is_the_checksum_of_their_vector(
     assert made.checksum == taken.checksum == checksum(owner.values) == words % 2**64
 
 
+@pytest.mark.parametrize("num_ranks", [1, 2])
 @pytest.mark.parametrize("num_workers", [2, 3])
 def test_the_sender_of_nan_that_no_transport_has_checked_is_left_out(
-    num_workers: int, monkeypatch: pytest.MonkeyPatch
+    num_workers: int, num_ranks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_small_blocks(monkeypatch)
     send = WorkerContext.send
@@ -99,11 +102,13 @@ def test_the_sender_of_nan_that_no_transport_has_checked_is_left_out(
         mine = values_of(ctx.worker)
         if ctx.worker == 1:
             mine[::200] = math.nan
+        mine = mine if num_ranks == 1 else sharded(groups[0], mine)
         await all_reduce_until_complete(ctx, round_, "x", mine, is_finite=True)
-        return mine
+        return gathered(mine)
 
     monkeypatch.setattr(WorkerContext, "send", unchecked)
-    outcome = run_workers(num_workers, work)
+    with shard_groups(num_ranks) as groups:
+        outcome = run_workers(num_workers, work)
     assert [lost["worker"] for lost in outcome.lost] == [1]
     rest = torch.stack([values_of(worker) for worker in outcome.results])
     torch.testing.assert_close(outcome.results[0], rest.mean(0))

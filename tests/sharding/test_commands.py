@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
 from collections.abc import Callable, Iterator
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor
 
+from gossamer.comm.checks import Digest, checksum
 from gossamer.comm.neighbours import add_differences_
 from gossamer.comm.pairs import average_
 from gossamer.errors import RunFailed
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.guard.updates import distance
-from gossamer.sharding import LocalShard, ShardGroup, gathered, on_ranks, posted
+from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered, on_ranks, placed, posted
 from gossamer.training.layout import BLOCK_VALUES, scatter
 from harnesses.shard_groups import shard_groups, sharded
 
@@ -82,6 +85,31 @@ def test_rank_0_raises_its_own_error_at_once(groups: list[ShardGroup]) -> None:
     with pytest.raises(MemoryError):
         posted(groups[0], _copy_or_fail, ones, 0)
     assert ones.sum() == 10
+
+
+def test_any_number_of_digests_takes_one_wait(groups: list[ShardGroup]) -> None:
+    values = torch.randn(9003, generator=torch.Generator().manual_seed(0))
+    values[-1] = math.nan  # on the last rank
+    chunks = sharded(groups[0], values, [1, 1001, 4444]).tensor_split(3)
+    groups[0].num_calls = 0
+    digests = [Digest(chunk, checks_finite=True) for chunk in chunks]
+    for digest, chunk in zip(digests, chunks, strict=True):
+        digest.add(chunk)
+        chunk.zero_()
+    for digest in digests:
+        digest.collect()
+    assert groups[0].num_calls == 1
+    assert [digest.checksum for digest in digests] == list(map(checksum, values.tensor_split(3)))
+    assert [digest.is_finite for digest in digests] == [True, True, False]
+
+
+def test_short_and_long_pieces_move_to_their_places(groups: list[ShardGroup]) -> None:
+    values, random = torch.arange(100_000.0), np.random.default_rng(0)
+    moved = values
+    for _ in range(3):
+        lengths = random.permutation([9990] * 10 + [2] * 50)
+        moved = placed(groups[0], moved, Placement.of(lengths, random.integers(3, size=60)))
+    assert torch.equal(gathered(moved), values)
 
 
 FUSED: dict[str, Callable[[Tensor, Tensor, Tensor], object]] = {

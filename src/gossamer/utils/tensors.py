@@ -21,7 +21,8 @@ def as_one_call(function: F) -> F:
     """Decorator for loops over blocks: PyTorch's function modes see one call, not those within.
 
     The mode that turns calls into heartbeats would add a third to the time of such a loop, which
-    has to `beat` for each block instead, as `blocks_of` does. Subclasses of tensors see each call.
+    has to `beat` for each block instead, as `blocks_of` does. Subclasses of tensors see each call;
+    `gossamer.sharding.elementwise` makes one of them for sharded ones too.
     """
     plain = (torch.empty(0, device="cpu"),)
     wrap = wrap_torch_function(lambda *args, **kwargs: plain)

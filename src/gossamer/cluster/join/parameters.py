@@ -26,6 +26,8 @@ from gossamer.errors import ConfigError
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, merge, plain_name
 from gossamer.training.tensor_kinds import dense_parts, exported_tensors, overlapping, unusual_kind
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.tensors import as_one_call
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
 Slots = Collection[int] | None
@@ -218,10 +220,12 @@ class UserParameters:
         parts = [values] if unusual_kind(frozen) is None else dense_parts(values)
         return sum(checksum(p.bfloat16() if p.is_floating_point() else p) for p in parts) % 2**64
 
+    @as_one_call
     def give(self, slots: Slots = None) -> None:
         """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
         for own, part, flat, shape in (*self._parameters(slots), *self._masters(slots)):
             self._site.write(own, part, flat, shape)
+            beat()
         self._buffers = self._buffers.moved_with(self.model)
         for vector in (self.floats, self.integers):
             self._site.copy_first(vector)
@@ -240,6 +244,7 @@ class UserParameters:
         self.take_parameters()
         self.take_buffers()
 
+    @as_one_call
     def take_parameters(self, slots: Slots = None) -> None:
         """Copy what training has changed in these parameters to the flat vector.
 
@@ -247,6 +252,7 @@ class UserParameters:
         digits that they cannot hold, so that small outer updates add up.
         """
         for own, part, flat, _ in self._parameters(slots):
+            beat()
             now = self._site.read(own, part)
             if is_same_memory(now, flat):
                 continue
@@ -256,6 +262,7 @@ class UserParameters:
                 flat.copy_(now)
         for copy, part, flat, shape in self._masters(slots):
             flat.copy_(self._site.read(copy, part, shape))
+            beat()
 
     def take_buffers(self) -> None:
         """Copy the model's buffers to their flat vectors."""

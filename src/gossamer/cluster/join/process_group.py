@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -90,6 +90,15 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
     return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
 
 
+def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int] | None:
+    """Return the ranks that a `DTensor`'s rows are cut over; None if it is cut in another way."""
+    from torch.distributed.tensor import Shard
+
+    cuts = [cut for cut, size in zip(placements, mesh.shape, strict=True) if size > 1]
+    is_by_rows = len(cuts) == 1 and type(cuts[0]) is Shard and cuts[0].is_shard(0)
+    return mesh.mesh.flatten().tolist() if is_by_rows else None
+
+
 class GroupSite(ReleasedSiteNames):
     """The processes of a process group; its rank 0 is the leader. See `Site`.
 
@@ -120,6 +129,7 @@ class GroupSite(ReleasedSiteNames):
             self._channels = connect_channels(self._control, _CHANNELS_TAG) if self.size > 1 else {}
         self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
         self._checked: set[DeviceMesh] = set()  # membership tests only
+        self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh works its ranks out anew each time
 
     def _new_group(self) -> dist.ProcessGroup:
         group: dist.ProcessGroup = dist.new_group(
@@ -135,14 +145,11 @@ class GroupSite(ReleasedSiteNames):
 
     def _holds_share(self, own: Tensor, shape: Sequence[int] | None = None) -> bool:
         """Return whether each process's part of a tensor is its share; the same on all."""
-        from torch.distributed.tensor import DTensor, Shard  # takes a while to import
+        from torch.distributed.tensor import DTensor  # takes a while to import
 
         if not isinstance(own, DTensor) or tuple(shape or own.shape) != tuple(own.shape):
             return False
-        mesh = own.device_mesh
-        cuts = [cut for cut, size in zip(own.placements, mesh.shape, strict=True) if size > 1]
-        is_by_rows = len(cuts) == 1 and type(cuts[0]) is Shard and cuts[0].is_shard(0)
-        return is_by_rows and mesh.mesh.flatten().tolist() == self._ranks
+        return self._ranks_by_rows(own.device_mesh, own.placements) == self._ranks
 
     @torch.no_grad()
     def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
