@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import llama
@@ -94,15 +95,29 @@ def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
         {"worker": site, "start": start_s, "return_after": away_s}
         for (site, start_s), away_s in zip(entry.kills, restarts_s, strict=True)
     ]
-    result = gm.simulate(
-        method=gm.build_method(entry.method, entry.settings),
+    network = partial(gm.Network, latency=ROUND_TRIP_S / 2, connections=CONNECTIONS_MAX)
+    simulate = partial(
+        gm.simulate,
         task=llama.Task(),
-        training=gm.Training(workers=SITES, rounds=entry.rounds, tokens=entry.tokens),
-        network=gm.Network(latency=ROUND_TRIP_S / 2, workers=links, connections=CONNECTIONS_MAX),
-        timing=gm.Timing(step_time=STEP_S, speeds=condition.speeds),
-        faults=gm.Faults(crashes=crashes),
         seed=entry.seed,
         numerics="none",
         listener=NullListener(),
     )
-    return result.summary["goodput"]
+    method = gm.build_method(entry.method, entry.settings)
+    rounds = simulate(
+        method=method,
+        training=gm.Training(workers=SITES, rounds=entry.rounds, tokens=entry.tokens),
+        network=network(workers=links),
+        timing=gm.Timing(step_time=STEP_S, speeds=condition.speeds),
+        faults=gm.Faults(crashes=crashes),
+    ).summary
+    if method.workers_agree:
+        return rounds["goodput"]
+    # Loops whose models differ end with an all-reduce, which a simulation does not need.
+    final_average = simulate(
+        method=gm.DiLoCo(inner_steps=1, outer="auto"),
+        training=gm.Training(workers=SITES, rounds=1),
+        network=network(workers=links[:SITES]),
+        timing=gm.Timing(step_time=1e-6),
+    ).summary
+    return rounds["goodput"] * rounds["time_s"] / (rounds["time_s"] + final_average["time_s"])
