@@ -324,3 +324,22 @@ def test_the_plan_for_a_model_is_what_its_tensors_take() -> None:
     ]  # fmt: skip
     measured = sum(size for place, size in saved.items() if place != rows.data_ptr())
     assert activation_bytes(task, training) == pytest.approx(measured, rel=0.3)
+
+
+COLLECTING = """
+import faulthandler, gc, torch
+from gossamer.training.devices import Generators
+generators = Generators(torch.device("cpu"))
+faulthandler.dump_traceback_later(30, exit=True)
+gc.callbacks.append(lambda *_: generators.seed(0))  # as a thread that runs during a collection
+for threshold in range(1, 10):
+    gc.set_threshold(threshold)
+    kept = [generators.states() for _ in range(20)]
+gc.callbacks.clear()
+faulthandler.cancel_dump_traceback_later()
+"""
+
+
+@pytest.mark.processes
+def test_a_garbage_collection_while_the_random_state_is_read_is_no_deadlock() -> None:
+    subprocess.run([sys.executable, "-c", COLLECTING], check=True)
