@@ -167,7 +167,7 @@ class HeldOut(TypedDict):
 
 
 class Disagreement(TypedDict):
-    """The distance between the replicas: L2 of their weights, JS of their predictions."""
+    """The distance between the replicas: squared L2 of their weights, JS of their predictions."""
 
     round: int
     l2: float

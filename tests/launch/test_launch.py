@@ -40,6 +40,7 @@ from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_reci
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
 from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
@@ -616,6 +617,10 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
     losses = [event["train_loss"] for event in real.events("round")]
     assert losses == [e["train_loss"] for e in RunFolder(folder / "sim").events("round")]
     assert [e["eval_loss"] for e in real.events("measure")][-1] == summary["eval_loss"]
+    _, (history,) = read_runs([real.path])
+    assert [(point.round, point.value) for point in history.record().points("eval_loss")] == [
+        (event["round"], event["eval_loss"]) for event in real.events("measure")
+    ]
     assert command("report", "real") == 0
     assert command("sample", "real", "--length", "5") == 0
     capsys.readouterr()

@@ -140,10 +140,13 @@ class RecipeSession(Session):
             self._record("not_measured", {**about, "reason": str(error)})
             return
         self._record_measurement({**about, **fields})
-        self._coordinator.note_measurement({**about, **fields})
 
     def _record_measurement(self, event: Mapping[str, Any]) -> None:
         self._record("measure", event)
+        try:
+            self._coordinator.note_measurement(event)
+        except CheckpointError as error:  # which must not cost the run its model
+            self._view.say(f"the history lacks the evaluation of round {event['round']}: {error}")
         for line in evaluation_lines(event):
             self._view.say(line)
 

@@ -132,12 +132,13 @@ class Session(ABC):
             with signals_call(self._stop.set):
                 async with serving_metrics(self._coordinator, metrics, self._stop, self._view.say):
                     await self._supervise()
+            await self._coordinator.stop_serving(0.2)
+            if self._is_stopped and len(self._finished) < len(self._workers):
+                self._record_stop()
+                raise Interrupted("the run was stopped")
+            summary = await self._finish()  # its evaluations belong in the history
         finally:
             await self._coordinator.close(0.2)
-        if self._is_stopped and len(self._finished) < len(self._workers):
-            self._record_stop()
-            raise Interrupted("the run was stopped")
-        summary = await self._finish()
         if failure := self._coordinator.status().failure:
             raise RunFailed(f"the run has ended, but its result is spoilt: {failure}")
         return summary

@@ -370,7 +370,7 @@ def disagreement_plots(records: Sequence[Record]) -> dict[str, Plot]:
     """Return how far the workers are apart, by each measure that some run has: {title: plot}."""
     measures = {
         "Jensen-Shannon distance of their predictions": ("js_distance", "JS distance"),
-        "Distance of their parameters from the mean": ("consensus_l2", "L2 distance"),
+        "Distance between their parameters": ("consensus_l2", "squared L2 distance"),
     }
     return {
         title: _disagreement_plot(records, key, label)

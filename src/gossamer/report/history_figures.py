@@ -26,7 +26,7 @@ _FIGURES = {  # title: the kind of event, and its field
     "Tokens (or samples) a second": ("boundary", "tokens_per_s"),
     "Waits in each round (s)": ("boundary", "blocked_s"),
     "Goodput so far": ("boundary", "goodput"),
-    "Disagreement of the replicas' weights (L2)": ("disagreement", "l2"),
+    "Disagreement of the replicas' weights (squared L2)": ("disagreement", "l2"),
     "Disagreement of the replicas' predictions (JS)": ("disagreement", "js"),
 }
 _FROM_ZERO = ("learning_rate", "tokens_per_s", "blocked_s", "goodput")

@@ -24,16 +24,14 @@ from typing import Any
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
+from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, EventBatch, HistoryPage
 from gossamer.utils.files import to_json
 from gossamer.utils.thinning import thinned
 
 Row = dict[str, Any]
 
-INCIDENTS = (
-    *("lost", "update_rejected", "updates_jumped", "diverged"),
-    *("rollback", "settings_changed", "ended_early"),
-)
+INCIDENTS = ("lost", *TRAINING_INCIDENTS)
 _NOBODY = -1  # the worker of the run's own events, in the tables
 _SUMMED = ("samples", "bytes_sent")
 _FOLDED = ("worker", "round", "loss", "utilization", "goodput", "loss_sum", "count", "replica")

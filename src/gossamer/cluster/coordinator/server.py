@@ -171,7 +171,7 @@ class Coordinator:
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
-        self._closing = False
+        self._closing = self._is_closed = False
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
@@ -287,7 +287,16 @@ class Coordinator:
         return address
 
     async def close(self, grace_s: float = 1.0) -> None:
-        """Close all connections; the store keeps the run."""
+        """Close all connections and the store, which keeps the run."""
+        await self.stop_serving(grace_s)
+        self._is_closed = True
+        self._store.close()
+        self._trackers.close()
+
+    async def stop_serving(self, grace_s: float) -> None:
+        """Close all connections; the history takes measurements until `close`."""
+        if self._closing:
+            return
         self._closing = True
         for watcher in self._watchers.values():
             watcher.set()
@@ -299,8 +308,6 @@ class Coordinator:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._store.close()
-        self._trackers.close()
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -331,9 +338,9 @@ class Coordinator:
 
     def note_measurement(self, event: Mapping[str, Any]) -> None:
         """Add a launcher's evaluation of the averaged model to the history, unless it is closed."""
-        if not self._closing:
+        if not self._is_closed:
             index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
-            generation = self.membership.generation
+            generation = self.membership.generation if index else 0  # the start is before all
             fields = {"round": index, "eval_loss": loss, "replica": False}
             self.history.add("measure", fields, generation)
             if l2:
