@@ -15,7 +15,7 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError, OutOfSync
 from gossamer.membership.protocol import (
     JoinReply,
-    Standing,
+    ProgressReport,
     View,
 )
 
@@ -118,7 +118,7 @@ class Worker:
         self.position = (started, completed)
         self.progress += given.pop("advance", 1)
         position = {"round_started": started, "rounds_completed": completed}
-        return await self.client.report(Standing(**position, progress=self.progress, **given))
+        return await self.client.report(ProgressReport(**position, progress=self.progress, **given))
 
     async def die(self) -> None:
         """As `kill -9` leaves it: no goodbye, nobody listens."""

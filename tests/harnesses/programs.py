@@ -63,7 +63,7 @@ from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import pack_trailer
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.errors import GossamerError
-from gossamer.membership.protocol import Entry, Standing
+from gossamer.membership.protocol import Entry, ProgressReport
 from gossamer.membership.spec import KEEPALIVE_S, SharedSettings
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
@@ -202,7 +202,7 @@ def be_quiet(holds: Holds) -> None:
     """Report nothing to the coordinator until the test writes a line."""
     report = Client.report
 
-    async def quiet_report(self: Client, standing: Standing) -> bool:
+    async def quiet_report(self: Client, standing: ProgressReport) -> bool:
         return await report(self, standing) if holds.told else False
 
     Client.report = quiet_report  # type: ignore[method-assign,assignment]

@@ -411,7 +411,7 @@ class Blame(Message):
     reason: Text
 
 
-class Standing(Figures):
+class ProgressReport(Figures):
     """A process's progress, as it reports it. A lease is renewed by `progress`."""
 
     round_started: RoundOrNone  # index of the newest round begun, -1: none
@@ -435,7 +435,10 @@ class Standing(Figures):
     size: ModelSize | None = None  # of a worker
 
 
-class Report(Standing, FromProcess):
+Standing = ProgressReport  # its name until 0.3.0
+
+
+class Report(ProgressReport, FromProcess):
     """A worker's or syncer's regular message."""
 
     kept: Kept = ()

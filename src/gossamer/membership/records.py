@@ -87,14 +87,14 @@ class MemberRecord:
     counted_s: float = -math.inf  # when `round_started` was last reported
     stride: int = 0  # rounds in the time from one report to the next
     unreached: dict[int, float] = field(default_factory=dict)  # peer without a connection: since
-    # By peer that waits in the same round: `Standing.in_vain_s` when it began to, and now; and
-    # the time at which it began to.
+    # By peer that waits in the same round: `ProgressReport.in_vain_s` when it began to, and now;
+    # and the time at which it began to.
     in_vain_s: dict[int, tuple[float, float, float]] = field(default_factory=dict)
     blame: Blame | None = None
     expiry: str = ""  # names the expired certificate that keeps it from connecting
     mixing: Mixing | None = None  # as it reported when it finished
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
-    pairs: tuple[PairRate, ...] = ()  # see `Standing`
+    pairs: tuple[PairRate, ...] = ()  # see `ProgressReport`
     pairs_left_out: int = 0
 
     @property

@@ -26,16 +26,16 @@ from gossamer.membership.protocol import (
     LogState,
     MalformedMessage,
     Message,
+    ProgressReport,
     Refusal,
     Report,
-    Standing,
     View,
     decode,
     encode,
 )
 
 RUN = "0" * 32
-STANDING = Standing(round_started=0, rounds_completed=0, progress=1)
+PROGRESS = ProgressReport(round_started=0, rounds_completed=0, progress=1)
 REPORT = Report(
     worker=3, run_id=RUN, incarnation=1, round_started=7, rounds_completed=7, progress=9, loss=2.5,
 )  # fmt: skip
@@ -246,7 +246,7 @@ async def test_refusals_are_typed() -> None:
     async with answering(encode(REPLY), given_up) as client:
         await client.join(**JOINING)
         with pytest.raises(OutOfSync, match="no progress"):
-            await client.report(STANDING)
+            await client.report(PROGRESS)
     taken = encode(Refusal(code="full", message="all taken", permanent=False))
     async with answering(taken) as client:
         with pytest.raises(JoinRefused, match="all taken"):
@@ -264,7 +264,7 @@ async def test_who_takes_part_goes_on_without_a_coordinator_that_refuses_it() ->
     for answer in (encode(refusal), grpc.StatusCode.UNIMPLEMENTED, b"what?"):
         async with answering(encode(REPLY), answer) as client:
             await client.join(**JOINING)
-            assert not await client.report(STANDING)
+            assert not await client.report(PROGRESS)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     async for _ in client.watch(lambda: (0, 0)):
@@ -279,7 +279,7 @@ async def test_a_report_is_made_once_and_a_goodbye_is_not_waited_for() -> None:
 
     async with answering(encode(REPLY), grpc.StatusCode.UNAVAILABLE) as client:
         await client.join(**JOINING)
-        assert not await client.report(STANDING)
+        assert not await client.report(PROGRESS)
         assert client.calls["Report"] == 1
         assert not client.connected
         assert not await client.leave("stopped", "x" * 5000, timeout_s=0.05)
@@ -335,7 +335,7 @@ async def test_an_answer_begins_the_patience_anew(monkeypatch: pytest.MonkeyPatc
         await client.join(**JOINING)
         monkeypatch.setattr("gossamer.cluster.coordinator.client.AWAY_PATIENCE_S", 0.0)
         client.check_reach()
-        assert not await client.report(STANDING)
+        assert not await client.report(PROGRESS)
         with pytest.raises(RunFailed):
             client.check_reach()
         with pytest.raises(RunFailed):

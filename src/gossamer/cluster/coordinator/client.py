@@ -47,6 +47,7 @@ from gossamer.membership.protocol import (
     MalformedMessage,
     Message,
     Mixing,
+    ProgressReport,
     ReassignRequest,
     Refusal,
     Report,
@@ -60,7 +61,6 @@ from gossamer.membership.protocol import (
     Roster,
     Series,
     Sketch,
-    Standing,
     Status,
     StatusRequest,
     View,
@@ -310,7 +310,7 @@ class Client:
             return str(error)
         return None
 
-    async def report(self, standing: Standing) -> bool:
+    async def report(self, progress: ProgressReport) -> bool:
         """Report this process's progress; without retries, as the next report replaces this one.
 
         Returns whether the coordinator has it. Raises `OutOfSync` if this process was evicted.
@@ -318,7 +318,7 @@ class Client:
         if not self._follows.is_set():
             return False
         try:
-            report = Report(**self._identity(), **dict(standing), kept=self.kept())
+            report = Report(**self._identity(), **dict(progress), kept=self.kept())
             self.answer = await self._call("Report", report, Accepted)
         except _Away as error:
             if _code(error) != FORGOTTEN:  # `watch` restores the run

@@ -41,7 +41,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import num_segments
 from gossamer.errors import Interrupted, OutOfSync, RunFailed, TooLate
-from gossamer.membership.protocol import Entry, Standing, Status, View
+from gossamer.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
@@ -579,11 +579,11 @@ class Process(Participant):
             except OutOfSync as error:
                 await self._on_evicted(error, incarnation)
 
-    async def _send(self, standing: Standing) -> None:
+    async def _send(self, report: ProgressReport) -> None:
         """Report to the coordinator."""
         incarnation = self.incarnation
         try:
-            await self._client.report(standing)
+            await self._client.report(report)
         except OutOfSync as error:
             await self._on_evicted(error, incarnation)
 

@@ -40,7 +40,7 @@ class RateLog:
         return [r for r in self._transport.routes if r.achieved.seconds or r.path != "direct"]
 
     def for_report(self) -> dict[str, Any]:
-        """Return the fields of a `Standing` about pairs."""
+        """Return the fields of a `ProgressReport` about pairs."""
         own = self._transport.worker
         pairs = [
             PairRate(

@@ -35,7 +35,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError, OutOfSync, RunFailed
-from gossamer.membership.protocol import Standing, Status
+from gossamer.membership.protocol import ProgressReport, Status
 from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.memory import free_host_bytes
@@ -108,8 +108,9 @@ class SyncerProcess(Process):
 
     def stop(self) -> None:
         """End soon, after an event with the totals so far, which a resumed run adds up."""
+        is_first = not self.stopped
         super().stop()
-        if self._in_method:
+        if is_first and self._in_method:
             self._events("stopped", self.totals())
 
     def _take_peer_id(self, status: Status) -> None:
@@ -136,7 +137,7 @@ class SyncerProcess(Process):
         while True:
             await asyncio.sleep(self._report_every_s)
             progress.counter += progress.is_waiting
-            standing = Standing(
+            report = ProgressReport(
                 round_started=-1,
                 rounds_completed=progress.rounds_completed,
                 progress=progress.counter,
@@ -145,7 +146,7 @@ class SyncerProcess(Process):
                 effort=self.progress.effort(),
                 **self._rates.for_report(),
             )
-            await self._send(standing)
+            await self._send(report)
 
     async def _idle(self) -> None:
         # Before it joins again: letters that come after that are for its next run of the method.

@@ -42,9 +42,9 @@ from gossamer.membership.protocol import (
     Entry,
     LeaveCause,
     ModelSize,
+    ProgressReport,
     Rollback,
     SiteTime,
-    Standing,
     Status,
 )
 from gossamer.membership.records import Offer
@@ -275,7 +275,7 @@ class WorkerProcess(Process, Worker):
             if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
                 progress.count_letter_wait()
-            standing = Standing(
+            report = ProgressReport(
                 round_started=progress.round_started,
                 rounds_completed=progress.rounds_completed,
                 progress=progress.counter,
@@ -300,7 +300,7 @@ class WorkerProcess(Process, Worker):
                 step_offset=self._step_offset,
                 **self._rates.for_report(),
             )
-            await self._send(standing)
+            await self._send(report)
             for line in self._client.answer.advice:
                 if line not in advised:
                     advised.add(line)
