@@ -4,7 +4,8 @@
 
 It fills a store with made-up rounds by the coordinator's own code, and starts `gossamer
 coordinator` on it. The page's time is from the start of `gossamer watch ADDRESS` until the page has
-arrived; headless Chromium, if it is installed, then draws it.
+arrived; headless Chromium, if it is installed, then draws it. Last, `gossamer report` reads a
+folder with the sites' journals of as many rounds.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import random
 import shutil
 import statistics
@@ -27,7 +29,9 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, address_file
+from gossamer.cluster.storage.journal import Journal
 from gossamer.membership.protocol import EventBatch, SentEvent
+from gossamer.utils.run_files import worker_folder
 
 GOSSAMER = (sys.executable, "-m", "gossamer")
 ROUND_S, BATCH = 6.0, 100
@@ -65,6 +69,34 @@ def fill(history: History, run_id: str, rounds: int, sites: int) -> None:
             sender = {"worker": site, "run_id": run_id, "incarnation": 1, "sender": f"{site:032x}"}
             history.receive(EventBatch(**sender, events=tuple(events)))
         history.complete_rounds(range(sites))
+
+
+def write_journals(folder: Path, rounds: int, sites: int) -> None:
+    """Write each site's journal."""
+    noise = random.Random(0)
+    about = {"method": "diloco", "workers": sites, "seed": 0, "world": "cluster", "settings": {}}
+    journals = [
+        Journal(worker_folder(folder, site), {**about, "worker": site, "run_id": "a"}, sys.exit)
+        for site in range(sites)
+    ]
+    activity = {"training_s": ROUND_S, "hidden_s": 0.0, "blocked_s": 0.0, "sent_to": []}
+    for index in range(1, rounds + 1):
+        fields = {"round": index, "activity": activity, "samples": 240_000 * index}
+        fields |= {"time_s": ROUND_S * index, "bytes_sent": 10**8 * index}
+        for journal in journals:
+            journal.set_clock(ROUND_S * index)
+            journal.on_event("boundary", {**fields, "loss": noise.gauss(3 - index / rounds, 0.05)})
+
+
+def report_of(folder: Path) -> dict[str, float]:
+    """Return the time and the peak memory of `gossamer report` for a folder."""
+    began_s = time.perf_counter()
+    with started("report", folder) as process:
+        process.stdout.read()
+        _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        raise SystemExit(f"`gossamer report {folder}` has failed")
+    return {"journals (s)": time.perf_counter() - began_s, "journals (MB)": usage.ru_maxrss / 1e3}
 
 
 @contextmanager
@@ -144,7 +176,8 @@ def measure(folder: Path, rounds: int, sites: int) -> dict[str, float]:
             *("--no-proxy-server", f"--user-data-dir={folder}/browser"),
             *("--virtual-time-budget=5000", f"--screenshot={folder}/page.png", page.as_uri()),
         )
-    return found
+    write_journals(folder / "run", rounds, sites)
+    return found | report_of(folder / "run")
 
 
 def main() -> None:

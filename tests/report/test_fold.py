@@ -11,7 +11,9 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.journal import Journal
-from gossamer.report.records import DEAD
+from gossamer.report import long_journals
+from gossamer.report.followed import read_runs
+from gossamer.report.records import DEAD, whole_runs
 from gossamer.utils.metrics_file import MetricsFile
 
 STORED = Path(__file__).parents[1] / "releases" / "stored"
@@ -101,6 +103,32 @@ def test_rounds_that_a_journal_has_twice_count_once(tmp_path: Path) -> None:
         assert (record.row["samples"], record.state) == (40, "failed: no disk")
     assert [row["round"] for row in loaded.runs[0].abandoned] == [2, 3]
     assert [event["worker"] for event in loaded.runs[0].of("lost")] == [0]  # seen by no peer
+
+
+def test_a_report_reads_some_rounds_of_long_journals_and_has_the_same_figures(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(long_journals, "ROUNDS_MAX", 1000)
+    for generation, life in enumerate([range(1502), range(1301, 3000)]):  # killed, and gone back
+        journals = [
+            Journal(tmp_path / f"worker-00{worker}", {**ABOUT, "worker": worker}, pytest.fail)
+            for worker in range(2)
+        ]
+        for done, index in enumerate(life):
+            for worker, journal in enumerate(journals):
+                loss = 50.0 if (worker, index) == (1, 333) else worker + 1 / (1 + index)
+                journal.generation = generation
+                journal.on_event("boundary", told(index, loss if done else None, done, sent=done))
+                if index % 10 == 5:
+                    fields = {"round": index, "loss_sum": loss, "count": 1, "replica": False}
+                    journal.on_event("held_out", fields)
+    (whole,) = gm.load(tmp_path).runs
+    (shown,) = whole_runs(read_runs([tmp_path])[0])
+    assert shown.is_thinned and len(shown.of("round")) < len(whole.of("round")) / 3
+    assert (shown.row, shown.state, shown.faults()) == (whole.row, whole.state, whole.faults())
+    for key in ("train_loss", "eval_loss"):
+        assert set(shown.points(key)) <= set(whole.points(key))
+    assert {1, 333, 1301, 1302, 2999} <= {point.round for point in shown.points("train_loss")}
 
 
 def test_journals_without_a_common_clock_are_aligned_by_rounds(tmp_path: Path) -> None:

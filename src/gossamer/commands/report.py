@@ -91,7 +91,7 @@ def report(
     pictures: dict[Kind, Path | None] = {"png": png, "svg": svg, "pdf": pdf}
     for kind, file in pictures.items():
         check_ending(f"--{kind}", file, f".{kind}")
-    entries, histories = read_runs(runs)
+    entries, histories = read_runs(runs, thins=trace is None)
     records = whole_runs(entries)
     files: dict[Path, bytes | str] = {
         file: picture_of(records, kind) for kind, file in pictures.items() if file is not None

@@ -26,7 +26,7 @@ from gossamer.methods.auto_outer import is_auto
 from gossamer.outer.rule import OuterValues, outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView, round_line
-from gossamer.report.journals import GatheredRun, journals_in
+from gossamer.report.journals import GatheredRun, journals_in, thinning_reader
 from gossamer.report.records import gathered_record
 from gossamer.report.run_folder import (
     RunFolder,
@@ -370,7 +370,7 @@ class ProgramSession(Session):
     def _folded(self) -> dict[str, Any]:
         """Return the run's figures as a report has them; from the status if it cannot be read."""
         try:
-            journals = journals_in(self._plan.folder)
+            journals = journals_in(self._plan.folder, thinning_reader([self._plan.folder]))
         except (OSError, CheckpointError) as error:
             self._view.say(f"the summary has only the coordinator's figures: {error}")
             journals = []

@@ -54,10 +54,13 @@ class FollowedRun:
         return RunHistory(list(self._events), Path(), phase, status.model_dump(mode="json"))
 
 
-def read_runs(paths: Sequence[Path]) -> tuple[list[Record], list[RunHistory]]:
+def read_runs(
+    paths: Sequence[Path], *, thins: bool = True
+) -> tuple[list[Record], list[RunHistory]]:
     """Return the runs in folders and coordinators' stores, and the histories of those with a store.
 
     A run's row comes from its journals if they are there, and else from the history.
+    `thins` is as in `read_records`.
     """
     folders, of_stores, histories = [], [], []
     for path in dict.fromkeys(paths):
@@ -81,7 +84,7 @@ def read_runs(paths: Sequence[Path]) -> tuple[list[Record], list[RunHistory]]:
                     f"{store} has no history, which coordinators keep since 0.4.0; give the "
                     f"folder of the run's workers"
                 )
-    return [*(read_records(folders) if folders else ()), *of_stores], histories
+    return [*(read_records(folders, thins=thins) if folders else ()), *of_stores], histories
 
 
 def _is_main_file(file: Path) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
@@ -131,7 +131,8 @@ class RunHistory:
             "failure": self._failure(),
         }
         pairs = pairs_of_status(self.status) if self.status else ()
-        return Record(self.label, self.path, row, settings, self._state(row), timed, pairs)
+        record = Record(self.label, self.path, row, settings, self._state(row), timed, pairs)
+        return replace(record, is_thinned=self.is_thinned)
 
     def _failure(self) -> str | None:
         """Return what has spoilt the run, unless it has gone back since."""

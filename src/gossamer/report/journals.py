@@ -11,9 +11,9 @@ from typing import Any
 from gossamer.cluster.storage.fold import Event, RunFold
 from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.migrations.journals import completed_journal
+from gossamer.report.long_journals import JournalReader
 from gossamer.report.run_folder import read_json_object
 from gossamer.report.timeline import Timeline, set_clocks
-from gossamer.utils.metrics_file import MetricsFile
 from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 
 _Fed = tuple[float, int | None, Event]  # the coordinator's time, the peer id, the event
@@ -26,14 +26,15 @@ class StoredJournal:
     path: Path
     start: Event
     events: list[Event]
+    is_thinned: bool
 
     @classmethod
-    def read(cls, folder: Path) -> StoredJournal | None:
+    def read(cls, folder: Path, reader: JournalReader) -> StoredJournal | None:
         """Return the journal in a folder; None if it has none."""
         summary = read_json_object(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
-        events = completed_journal(list(MetricsFile(folder).read()), summary)
+        events = completed_journal(reader.read(folder), summary)
         starts = [event for event in events if event["kind"] == "start"]
-        return cls(folder, starts[-1], events) if starts else None
+        return cls(folder, starts[-1], events, reader.is_thinned(folder)) if starts else None
 
     @property
     def role(self) -> str:
@@ -50,12 +51,22 @@ class StoredJournal:
         return [life for life in found if life[0].get("run_id") == self.start.get("run_id")]
 
 
-def journals_in(folder: Path) -> list[StoredJournal]:
+def thinning_reader(folders: Sequence[Path]) -> JournalReader:
+    """Return a reader that thins the long journals that `journals_in` finds for these folders."""
+    paths = list(folders)
+    for folder in folders:
+        paths += [*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB)]
+        paths += folder.resolve().parent.glob(SYNCER_GLOB)
+    return JournalReader(paths)
+
+
+def journals_in(folder: Path, reader: JournalReader) -> list[StoredJournal]:
     """Return the journals in a run's folder, or a worker's with those of the syncers beside it."""
-    own = StoredJournal.read(folder)
+    own = StoredJournal.read(folder, reader)
     home = folder.resolve().parent if own is not None and own.role == "worker" else folder
     paths = [*sorted(folder.glob(WORKER_GLOB)), *sorted(home.glob(SYNCER_GLOB))]
-    return [journal for journal in (own, *map(StoredJournal.read, paths)) if journal is not None]
+    others = (StoredJournal.read(path, reader) for path in paths)
+    return [journal for journal in (own, *others) if journal is not None]
 
 
 class GatheredRun:
@@ -64,6 +75,7 @@ class GatheredRun:
     def __init__(self, journals: Sequence[StoredJournal]) -> None:
         self.workers = {j.start["worker"]: j for j in journals if j.role == "worker"}
         self.launcher = next((j for j in journals if j.role == "launcher"), None)
+        self.is_thinned = any(j.is_thinned for j in journals if j.role != "syncer")
         starts = [j.start for j in journals if j.role != "syncer"]
         starts.sort(key=lambda start: start.get("clock_s", 0.0))
         self.about: dict[str, Any] = {key: v for start in starts for key, v in start.items()}

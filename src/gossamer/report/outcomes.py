@@ -20,11 +20,17 @@ Events = Sequence[Mapping[str, Any]]
 _RISE = 0.05  # a relative rise of the loss that is more than noise
 
 
-def row_of(run: RunFolder) -> dict[str, Any]:
-    """Return the run's summary with `failure`: how it has failed, or None."""
+def row_of(run: RunFolder, events: Events | None = None) -> dict[str, Any]:
+    """Return the run's summary with `failure`: how it has failed, or None.
+
+    Args:
+        events: the run's, if they have been read.
+    """
     summary = run.summary()
     spoilt = summary.get("failure")
-    return {**summary, "failure": spoilt or failure(run.events("round"), run.events("measure"))}
+    events = run.events() if events is None else events
+    rounds, measured = ([e for e in events if e["kind"] == kind] for kind in ("round", "measure"))
+    return {**summary, "failure": spoilt or failure(rounds, measured)}
 
 
 def check_learned(row: Row) -> None:

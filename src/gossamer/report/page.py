@@ -45,6 +45,7 @@ from gossamer.utils.units import format_duration
 _FAULTS_SHOWN = 200
 _MATRIX_MAX = 32  # processes in a table of all their pairs
 _SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
+_THINNED = "a long run, so the curves of older rounds are thinned, and there is no timeline."
 _PAUSE_MS = 2000  # between two updates of a live page
 
 
@@ -96,7 +97,7 @@ class Page:
                 ),
             }
             for index, record in enumerate(self.records)
-            if record.of("activity")
+            if record.of("activity") and not record.is_thinned
         }
 
     @cached_property
@@ -203,7 +204,10 @@ class Page:
             progress=self.progress,
             headings=[heading.replace("\n", " ") for heading in headings],
             body=body,
-            remarks=remarks(rows),
+            remarks=[
+                *remarks(rows),
+                *(f"{r.label}: {_THINNED}" for r in self.records if r.is_thinned),
+            ],
             rates=rates,
             incidents=[
                 (h.label, len(events), [h.line(event) for event in events[-_FAULTS_SHOWN:]])

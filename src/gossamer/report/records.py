@@ -17,7 +17,14 @@ from gossamer.events import INCIDENTS
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
-from gossamer.report.journals import GatheredRun, StoredJournal, gathered_runs, journals_in
+from gossamer.report.journals import (
+    GatheredRun,
+    StoredJournal,
+    gathered_runs,
+    journals_in,
+    thinning_reader,
+)
+from gossamer.report.long_journals import JournalReader
 from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.pair_rates import Pair, pairs_of_events
@@ -101,6 +108,7 @@ class Record:
         sites: each worker's figures in each round, if read from journals; see `RunFold.sites`.
         abandoned: such rows of the rounds that the run has gone back behind.
         run: in a worker's record, that of its whole run.
+        is_thinned: some rounds are left out, so that it has no timeline.
     """
 
     label: str
@@ -113,6 +121,7 @@ class Record:
     sites: Mapping[int, Sequence[Event]] = field(default_factory=dict)
     abandoned: Sequence[Event] = ()
     run: Record | None = None
+    is_thinned: bool = False
 
     @classmethod
     def of_fold(
@@ -226,12 +235,19 @@ class Record:
         return [event for event in self.events if event["kind"] in _FAULTS]
 
 
-def read_records(folders: Sequence[Path]) -> list[Record]:
+def read_records(folders: Sequence[Path], *, thins: bool = False) -> list[Record]:
     """Return the runs in the folders of runs, comparisons and workers, each with its own label.
 
     Runs that are active, stopped or failed are read as far as they came. A run that is named
     twice is there once. Where only journals record a run, each of its workers is returned.
+
+    Args:
+        thins: read only some rounds of a long real run; see `JournalReader`.
     """
+    gathered = [
+        f for f in folders if f.is_dir() and not (RunFolder(f).has_begun or is_comparison(f))
+    ]
+    reader = thinning_reader(gathered if thins else ())
     records: list[Record] = []
     journals: list[StoredJournal] = []
     for folder in folders:
@@ -239,9 +255,9 @@ def read_records(folders: Sequence[Path]) -> list[Record]:
             raise ConfigError(
                 f"no folder {str(folder)!r}; give the folder of a run or a comparison"
             )
-        own = [] if RunFolder(folder).has_begun or is_comparison(folder) else journals_in(folder)
+        own = journals_in(folder, reader) if folder in gathered else []
         journals += own
-        records += [] if own else _records_in(folder)
+        records += [] if own else _records_in(folder, thins=thins)
     records += [record for run in gathered_runs(journals) for record in _gathered_records(run)]
     if journals and not records:
         raise ConfigError(f"{str(folders[0])!r} has only a syncer's events; add a worker's folder")
@@ -340,9 +356,9 @@ def differing_settings(records: Sequence[Record]) -> dict[str, list[Any]]:
     return {key: found for key, found in values.items() if any(v != found[0] for v in found)}
 
 
-def _records_in(folder: Path) -> list[Record]:
+def _records_in(folder: Path, *, thins: bool) -> list[Record]:
     if not is_comparison(folder):
-        return [_run_record(RunFolder(folder))]
+        return [_run_record(RunFolder(folder), thins=thins)]
     comparison = Comparison.reopen(folder)
     begun = [entry for entry in comparison.entries if comparison.folder_of(entry).has_begun]
     if not begun:
@@ -352,19 +368,22 @@ def _records_in(folder: Path) -> list[Record]:
     return [replace(record, row=row) for record, row in zip(records, rows, strict=True)]
 
 
-def _run_record(run: RunFolder, label: str | None = None) -> Record:
+def _run_record(run: RunFolder, label: str | None = None, *, thins: bool = False) -> Record:
     settings = run.settings()
-    events = run.events()
-    if settings.get("run.world") == "cluster":
-        events = _without_repeats(events)
+    is_real = settings.get("run.world") == "cluster"
+    reader = JournalReader([run.path] if thins and is_real else ())
+    written = reader.read(run.path)
+    events = _without_repeats(written) if is_real else written
     if run.is_finished:
-        row, state = row_of(run), "finished"
+        row, state = row_of(run, written), "finished"
         state = state if row["failure"] is None else f"failed: {row['failure']}"
     else:
         row, state = row_so_far(settings, events), _state(run.path, events)
     name = label or str(settings["method.name"])
     pairs = pairs_of_events(event for event in events if event["kind"] == "rates")
-    return Record(printable(name), run.path, {"label": name, **row}, settings, state, events, pairs)
+    row = {"label": name, **row}
+    record = Record(printable(name), run.path, row, settings, state, events, pairs)
+    return replace(record, is_thinned=reader.is_thinned(run.path))
 
 
 def _without_repeats(events: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -411,7 +430,7 @@ def gathered_record(run: GatheredRun) -> Record:
         row["failure"], state = None, "running"
     elif run.launcher is not None and (last := run.launcher.events[-1])["kind"] == "failed":
         row["failure"], state = last["reason"], f"failed: {last['reason']}"
-    return replace(record, row=row, state=state)
+    return replace(record, row=row, state=state, is_thinned=run.is_thinned)
 
 
 def _gathered_records(run: GatheredRun) -> list[Record]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,14 @@ class MetricsFile:
     def __init__(self, folder: Path) -> None:
         self.path = folder / METRICS
 
-    def read(self) -> Iterator[dict[str, Any]]:
-        """Yield the events. Raises `CheckpointError` for a damaged line, and `UnknownVersion`."""
-        for number, line in enumerate(self._whole_lines(), start=1):
-            if not line.strip():
+    def read(self, skips: Callable[[int, bytes], bool] | None = None) -> Iterator[dict[str, Any]]:
+        """Yield the events. Raises `CheckpointError` for a damaged line, and `UnknownVersion`.
+
+        Args:
+            skips: says from a line's number and text that it need not be parsed.
+        """
+        for number, line in enumerate(self.lines(), start=1):
+            if not line.strip() or (skips is not None and skips(number, line)):
                 continue
             try:
                 event = json.loads(line.decode(errors="replace"))
@@ -38,7 +42,8 @@ class MetricsFile:
                 )
             yield event
 
-    def _whole_lines(self) -> Iterator[bytes]:
+    def lines(self) -> Iterator[bytes]:
+        """Yield the complete lines, unparsed."""
         if self.path.is_file():
             with self.path.open("rb") as file:
                 yield from (line for line in file if line.endswith(b"\n"))
@@ -47,7 +52,7 @@ class MetricsFile:
         """Create the file, or remove its torn line, so that events can be appended."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with self.path.open("ab") as file:
-            file.truncate(sum(map(len, self._whole_lines())))
+            file.truncate(sum(map(len, self.lines())))
 
     def append(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Append an event, whole or not at all. Raises `OSError` where the disk is full."""
