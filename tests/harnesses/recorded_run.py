@@ -100,6 +100,8 @@ class Scenario:
         if self.way != "recipe":  # a kill takes the count of its round, and of one not yet saved
             uncounted = (self.home / "steps").stat().st_size - run.row["samples"] / BATCH
             assert 0 <= uncounted <= 2 * STEPS, uncounted
+        if self.way == "hand" and self.method != "diloco":
+            assert len(re.findall(r"stopped: .* sent", (self.home / "log").read_text())) == 1
         if self.way != "hand":
             summary = json.loads((self.folder / "summary.json").read_text())
             assert all(summary[k] == run.row[k] for k in ("bytes_sent_total", "samples", "rounds"))

@@ -1,4 +1,8 @@
-"""A run's history as its coordinator keeps it (`cluster.coordinator.history`), for reports."""
+"""A run's history as its coordinator keeps it (`cluster.coordinator.history`), for reports.
+
+The coordinator has summed the sites up with `RunFold`. Its curves are thinned one by one, so they
+cannot be folded again: this module only arranges them.
+"""
 
 from __future__ import annotations
 
