@@ -43,6 +43,9 @@ def series_of(labels: Labels) -> tuple[Series, ...]:
             rounds.append(number)
         else:
             found.append(([number], about))
+    for own, about in found:
+        steps = tuple(labels[number].get("steps_completed") for number in (own[0], own[-1]))
+        about["inner_steps"] = None if None in steps else steps
     return tuple(
         Series(first=own[0], count=len(own), step=own[1] - own[0] if own[1:] else 1, **about)
         for own, about in found[-SERIES_REPORTED:]

@@ -82,6 +82,14 @@ class Series(Message):
     generation: Counter
     left_out: tuple[Index, ...] = ()  # workers without which the last average was repeated
     learners: tuple[Index, ...] = ()  # workers whose checkpoints go with a syncer's, or the run's
+    inner_steps: tuple[Counter, Counter] | None = None  # a worker's, at the first and the last
+
+    def steps_at(self, completed: int) -> int | None:
+        """Return the inner steps done at one of the rounds; H is constant in a generation."""
+        if self.inner_steps is None or completed not in self.rounds:
+            return None
+        first, last = self.inner_steps
+        return first + (last - first) * self.rounds.index(completed) // max(1, self.count - 1)
 
     @property
     def rounds(self) -> range:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from gossamer.membership.lineage import is_abandoned, last_generation, possible_rounds, series_of
 from gossamer.membership.protocol import Rollback, RollbackReply, RollbackRequest, Series
 from gossamer.membership.spec import EventRefused
@@ -37,15 +39,33 @@ def decide(membership: Membership, request: RollbackRequest, inner_steps: int) -
     saved = (n for s in kept for n in s.rounds if not is_abandoned(done, s.generation, n))
     reached = max(membership.log.newest_started + 1, *saved)  # with the round that it diverged in
     skipped = [back.skipped_steps for back in done if request.skip_data or back.to_round <= to]
+    of_workers = [series for record in records if record.role == "worker" for series in record.kept]
+    steps = _steps_between(of_workers, done, range(to, reached), inner_steps)
     new = Rollback(
         generation=max(generation, last_generation(membership.rollbacks)) + GENERATIONS_AHEAD,
         from_round=reached,
         to_round=to,
         workers=rounds[to],
         skip_data=request.skip_data,
-        skipped_steps=sum(skipped[-1:]) + request.skip_data * (reached - to) * inner_steps,
+        skipped_steps=sum(skipped[-1:]) + request.skip_data * steps,
     )
     return RollbackReply(possible=possible, rollbacks=(*done, new))
+
+
+def _steps_between(
+    kept: Sequence[Series], done: Sequence[Rollback], rounds: range, inner_steps: int
+) -> int:
+    """Return the inner steps of the last rounds, by the checkpoints, as H may have changed."""
+    steps: dict[int, int] = {}
+    for series in kept:
+        for completed in series.rounds:
+            own = series.steps_at(completed)
+            if own is not None and not is_abandoned(done, series.generation, completed):
+                steps[completed] = max(own, steps.get(completed, 0))
+    if rounds.start not in steps:
+        return len(rounds) * inner_steps
+    newest = max(steps)
+    return max(0, steps[newest] - steps[rounds.start]) + (rounds.stop - newest) * inner_steps
 
 
 def rounds_text(series: Series) -> str:

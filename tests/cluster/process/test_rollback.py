@@ -14,6 +14,8 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.launch.rollback import roll_back
+from gossamer.membership.protocol import RollbackRequest
 from gossamer.replay.conductor import Replay
 from gossamer.replay.tapes import read_tapes
 from gossamer.utils.checkpoint_folders import complete, read_sealed
@@ -161,6 +163,22 @@ def test_a_program_on_a_new_machine_goes_back_from_its_url(
     (aside,) = there.glob("worker-000/abandoned-*")
     assert read_sealed(aside / "round-000008") and (aside / "summary.json").is_file()
     assert {3, 6, 8} <= set(complete(there / "worker-000"))
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_skipped_batches_are_counted_across_a_change_of_inner_steps(tmp_path: Path) -> None:
+    for inner_steps, rounds in ((5, 3), (2, 6)):
+        method, model = gm.LocalSGD(inner_steps=inner_steps), nn.Linear(1, 1)
+        with (
+            coordinator(tmp_path, method, workers=1, rounds=rounds, keep_checkpoints=6) as address,
+            gm.join(address, method=method, model=model, folder=tmp_path / "run") as run,
+        ):
+            while run.step(1.0):
+                pass
+    for to, steps in ((1, 2 * 5 + 3 * 2), (2, 5 + 3 * 2), (5, 2)):
+        request = RollbackRequest(to_round=to, skip_data=True)
+        (back,) = roll_back(tmp_path / "run.sqlite", request, is_launched=False).rollbacks
+        assert back.skipped_steps == steps
 
 
 def test_a_finished_launched_run_goes_back(tmp_path: Path, gossamer: Command) -> None:
