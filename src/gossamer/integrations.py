@@ -33,6 +33,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DistributedSampler, IterableDataset
 
+from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.run_length import LENGTHS_APART
 from gossamer.cluster.join.trainer_hooks import (
@@ -80,6 +81,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self._has_started = False
         self._lasts_as_the_run = False
         self._has_open_end = False  # the Trainer's epochs are not limited
+        self._own_values: dict[str, Any] = {}  # before the Trainer has loaded its checkpoint
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Let the Trainer's schedule span the run, and a failure of its `train` end this worker."""
@@ -87,9 +89,22 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             args.max_steps = self._run.num_steps
         if (trainer := _calling_trainer()) is not None:
             self._leave_if_train_fails(trainer)
+            self._note_values_before_loading(trainer)
             if self._run.tokens is not None:
                 _plan_open_end(trainer, self._run.num_workers)
                 self._has_open_end = True
+
+    def _note_values_before_loading(self, trainer: Any) -> None:
+        """Wrap the loading of a checkpoint, as no callback sees the optimizer before it."""
+        if (load := getattr(trainer, "_load_optimizer_and_scheduler", None)) is None:
+            return
+
+        @wraps(load)
+        def note_and_load(*given: Any, **named: Any) -> Any:
+            self._own_values = values_in([trainer.optimizer], trainer.lr_scheduler)
+            return load(*given, **named)
+
+        trainer._load_optimizer_and_scheduler = note_and_load
 
     def _leave_if_train_fails(self, trainer: Any) -> None:
         """Wrap the Trainer's `train`, which calls no callback when it raises."""
@@ -146,6 +161,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 f"{args.world_size} processes train this model together, and are one worker: make "
                 f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
             )
+        if state.global_step:  # a callback that was added late knows only the arguments
+            own = self._own_values or {"optimizer.lr": args.learning_rate}
+            warn_of_restored("resume_from_checkpoint", own, values_in([optimizer], lr_scheduler))
         self._run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
         self._run.start()
         self._has_started = True
@@ -292,6 +310,12 @@ class LightningCallback:
         self._num_samples = 0
         self._num_validated = 0  # examples of the validation under way
         self._hooks = ExitStack()  # in the Trainer's other callbacks
+        self._own_values: dict[str, Any] = {}
+
+    def on_fit_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Note the program's hyperparameters, before the Trainer loads its checkpoint's."""
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        self._own_values = values_in(trainer.optimizers, schedulers)
 
     def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Join, after the Trainer has moved the module and loaded its own checkpoint.
@@ -307,6 +331,9 @@ class LightningCallback:
                 f"`gm.join(..., site=dist.group.WORLD)`"
             )
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        if trainer.global_step:
+            loaded = values_in(trainer.optimizers, schedulers)
+            warn_of_restored("ckpt_path", self._own_values, loaded)
         run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
         run.start()
         self._has_started = True

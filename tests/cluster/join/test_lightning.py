@@ -38,6 +38,8 @@ DATA: Any = torch.linspace(-1, 1, 40).view(10, 4)
 class Module(pl.LightningModule):
     """A linear model with moments and a schedule, which notes its batches."""
 
+    rate = 0.1
+
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(0)
@@ -49,7 +51,7 @@ class Module(pl.LightningModule):
         return self.layer(batch).square().mean()
 
     def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.Adam(self.parameters(), 0.1)
+        optimizer = torch.optim.Adam(self.parameters(), self.rate)
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.7**step)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -213,7 +215,9 @@ def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path) -> None:
         with pytest.raises(gm.ConfigError, match=r"ckpt_path: .* give `max_steps=6`"):
             trainer(run).fit(model, DataLoader(DATA, 5), ckpt_path=file)
         run = gm.join(address, method=METHOD, model=model)
-        trainer(run, max_steps=6).fit(model, DataLoader(DATA, 5), ckpt_path=file)
+        model.rate = 0.01
+        with pytest.warns(UserWarning, match=r"ckpt_path.*lr = 0.1 .not 0.01"):
+            trainer(run, max_steps=6).fit(model, DataLoader(DATA, 5), ckpt_path=file)
     assert len(model.batches) == 4
     alone, _ = train_alone([[batch] for batch in (*DATA.split(5), *model.batches)])
     torch.testing.assert_close(model.state_dict(), alone.state_dict())

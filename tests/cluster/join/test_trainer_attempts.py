@@ -53,7 +53,7 @@ def address(tmp_path: Path) -> Iterator[str]:
 
 
 def trainer(folder: Path, model: Model, *callbacks: Any, **options: Any) -> Trainer:
-    options |= {"learning_rate": 0.6, "per_device_train_batch_size": 2, "save_steps": 2}
+    options = {"learning_rate": 0.6, "per_device_train_batch_size": 2, "save_steps": 2} | options
     options |= {"report_to": "none", "disable_tqdm": True, "dataloader_pin_memory": False}
     arguments = TrainingArguments(str(folder / "trainer"), use_cpu=True, **options)
     return Trainer(model, arguments, train_dataset=DATA, callbacks=list(callbacks))
@@ -79,6 +79,12 @@ def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path, address: str
 def test_a_constant_schedule_is_resumed_anywhere(tmp_path: Path, address: str) -> None:
     trainer(tmp_path, Model(), max_steps=2, lr_scheduler_type="constant").train()
     assert resumed(tmp_path, address, lr_scheduler_type="constant")[1] == [0.6] * 4
+
+
+def test_changes_that_a_checkpoint_undoes_are_named(tmp_path: Path, address: str) -> None:
+    trainer(tmp_path, Model(), max_steps=6).train()
+    with pytest.warns(UserWarning, match=r"resume_from_checkpoint.*lr = 0.6 .not 0.06.*betas"):
+        resumed(tmp_path, address, max_steps=6, learning_rate=0.06, adam_beta2=0.9)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), KeyError("data")])

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import inspect
 import json
+import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.optimizer import UserOptimizer, plain_part
-from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule_pacing import PacedSchedule, schedulers_in
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
 # Arguments that PyTorch's schedulers keep under other names.
@@ -136,35 +137,62 @@ class Hyperparameters:
             yield from ((rates, i) for i, own in enumerate(groups[: len(rates)]) if own is group)
 
     def _schedulers(self) -> list[tuple[str, Any]]:
-        """Return the schedulers by name, with those that `SequentialLR` and its like contain."""
-        each = self._schedule.schedulers if self._schedule else []
-        found = [(_numbered("scheduler", i), own) for i, own in enumerate(each)]
-        for name, outer in found:  # which grows
-            inner = getattr(outer, "_schedulers", ())
-            found.extend((f"{name}.{i}", own) for i, own in enumerate(inner))
-        return found
+        return _by_name(self._schedule.schedulers if self._schedule else [])
 
     def _places(self) -> dict[str, _Place]:
-        places = {}
-        groups = [group for own in self._optimizer.optimizers for group in own.param_groups]
-        for index, group in enumerate(groups):
-            cycled = ("betas", "momentum") if "max_momentum" in group else ()
-            prefix = _numbered("optimizer", index)
-            for name in _OF_GROUPS:
-                if name in group and name not in cycled:
-                    places[f"{prefix}.{name}"] = _Place(group, name, name != "lr")
-            if "initial_lr" in group:
-                places[f"{prefix}.lr"] = _Place(group, "initial_lr")
-        for prefix, scheduler in self._schedulers():
-            attributes = getattr(scheduler, "__dict__", {})
-            is_pytorchs = type(scheduler).__module__.startswith("torch.")
-            for name in (*inspect.signature(type(scheduler).__init__).parameters, *_RENAMED):
-                if name in attributes and name != "last_epoch":
-                    places[f"{prefix}.{name.lstrip('_')}"] = _Place(attributes, name, is_pytorchs)
-            for function in attributes.get("lr_lambdas", ()):  # as Transformers makes them
-                keywords = getattr(function, "keywords", {})
-                places |= {f"{prefix}.{name}": _Place(keywords, name) for name in keywords}
-        return places
+        return _places_in(self._optimizer.optimizers, self._schedulers())
+
+
+def _by_name(each: Iterable[Any]) -> list[tuple[str, Any]]:
+    """Return the schedulers by name, with those that `SequentialLR` and its like contain."""
+    found = [(_numbered("scheduler", i), own) for i, own in enumerate(each)]
+    for name, outer in found:  # which grows
+        inner = getattr(outer, "_schedulers", ())
+        found.extend((f"{name}.{i}", own) for i, own in enumerate(inner))
+    return found
+
+
+def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> dict[str, _Place]:
+    places = {}
+    groups = [group for own in optimizers for group in own.param_groups]
+    for index, group in enumerate(groups):
+        cycled = ("betas", "momentum") if "max_momentum" in group else ()
+        prefix = _numbered("optimizer", index)
+        for name in _OF_GROUPS:
+            if name in group and name not in cycled:
+                places[f"{prefix}.{name}"] = _Place(group, name, name != "lr")
+        if "initial_lr" in group:
+            places[f"{prefix}.lr"] = _Place(group, "initial_lr")
+    for prefix, scheduler in schedulers:
+        attributes = getattr(scheduler, "__dict__", {})
+        is_pytorchs = type(scheduler).__module__.startswith("torch.")
+        for name in (*inspect.signature(type(scheduler).__init__).parameters, *_RENAMED):
+            if name in attributes and name != "last_epoch":
+                places[f"{prefix}.{name.lstrip('_')}"] = _Place(attributes, name, is_pytorchs)
+        for function in attributes.get("lr_lambdas", ()):  # as Transformers makes them
+            keywords = getattr(function, "keywords", {})
+            places |= {f"{prefix}.{name}": _Place(keywords, name) for name in keywords}
+    return places
+
+
+def values_in(optimizers: Iterable[Any], schedulers: object) -> dict[str, Any]:
+    """Return the hyperparameters of a Trainer's optimizers and schedulers, by name."""
+    places = _places_in(optimizers, _by_name(schedulers_in(schedulers)))
+    return {key: own.read() for key, own in places.items() if own.is_constant or _is_rate(key)}
+
+
+def warn_of_restored(option: str, own: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
+    """Warn of a program's values that its Trainer's checkpoint has replaced; see `values_in`."""
+    values = [
+        f"{key} = {loaded[key]} (not {v})" for key, v in own.items() if loaded.get(key, v) != v
+    ]
+    if values:
+        warnings.warn(
+            f"{option}: the Trainer has restored its checkpoint's {', '.join(values)} in place of "
+            f"the program's. To change them, leave out `{option}`: a run continues by itself from "
+            f"`folder=`, and a new one needs the weights alone",
+            stacklevel=3,
+        )
 
 
 def overruled_warning(overruled: Changes) -> str:
