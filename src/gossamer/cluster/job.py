@@ -79,6 +79,9 @@ class PartsEngine(Protocol):
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
         """Do inner steps, and leave the new parameters in the model."""
 
+    def check_finite(self, parts: Sequence[Tensor]) -> None:
+        """Raise `NonFiniteError` unless these parameters are finite; `train` does not check."""
+
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
         """Copy slices of the parameters from the model; None: all, and the rest of the replica.
 

@@ -469,7 +469,8 @@ class _Learner:
         return report
 
     def _count(self, report: TrainReport) -> None:
-        self.state.train_s += self.state.step_times[-1]
+        useful_s = report.useful_s  # no more can be discarded than was counted
+        self.state.train_s += self.state.step_times[-1] if useful_s is None else useful_s
         self.state.step += 1
         self.state.steps += 1
         self.state.tokens += report.num_samples

@@ -559,7 +559,9 @@ class WorkerContext(Outlet, Mail):
         report = await self._training("train", train(num_steps))
         self._count(report)
         if self._guard is not None and not in_parts:
-            await self._guard.check_parameters()
+            await self._guard.check_parameters()  # a finite norm proves finite values
+        elif self._parts is not None and not in_parts:
+            await self._parts.check_finite()
         return report
 
     async def refresh_parameters(self, slices: Sequence[slice], *, to_write: bool = False) -> None:

@@ -68,6 +68,9 @@ class PartsTrainer(Protocol):
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
         """See `Context.refresh_parameters`; None: the whole replica, at a boundary."""
 
+    async def check_finite(self) -> None:
+        """Raise `NonFiniteError` if a user's loop has left a parameter that is not finite."""
+
 
 R = TypeVar("R")
 

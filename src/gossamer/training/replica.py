@@ -90,8 +90,12 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class TrainReport:
-    """The result of `Context.train`: inner steps, mean loss (NaN without numerics), samples."""
+    """The result of `Context.train`: inner steps, mean loss (NaN without numerics), samples.
+
+    `useful_s` is the time that goodput has counted for the steps; None: all of the call's.
+    """
 
     num_steps: int
     loss: float
     num_samples: int
+    useful_s: float | None = field(default=None, compare=False)

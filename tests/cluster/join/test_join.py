@@ -694,8 +694,9 @@ def test_a_run_of_another_method_is_refused_when_entering(tmp_path: Path) -> Non
         own_worker(address, gm.LocalSGD(inner_steps=2), lambda: 1, worker=0)
 
 
-def test_parameters_that_are_not_finite_end_the_worker(tmp_path: Path) -> None:
-    method = gm.LocalSGD(inner_steps=2)
+@pytest.mark.parametrize("guard", [True, False])
+def test_parameters_that_are_not_finite_end_the_worker(tmp_path: Path, guard: bool) -> None:
+    method = gm.LocalSGD(inner_steps=2, update_guard=guard)
     model = TinyMLP(num_hidden=8).build()
     with (
         coordinator(tmp_path, method, workers=1, rounds=2) as address,
@@ -704,7 +705,7 @@ def test_parameters_that_are_not_finite_end_the_worker(tmp_path: Path) -> None:
         with torch.no_grad():
             next(iter(model.parameters())).fill_(float("nan"))
         assert run.step()
-        with pytest.raises(NonFiniteError, match="after 2 inner steps"):
+        with pytest.raises(NonFiniteError, match=r"a parameter .* after 2 inner steps"):
             run.step()
         assert run.over
 

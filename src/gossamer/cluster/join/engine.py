@@ -227,9 +227,7 @@ class UserEngine:
 
         Raises `ConfigError` if the optimizer has overwritten the average of the workers.
         """
-        report = self._train(Asked("train", num_steps, on_step or (lambda: None)))
-        self._check_finite([replica.parameters])
-        return report
+        return self._train(Asked("train", num_steps, on_step or (lambda: None)))
 
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
         """Do steps as `train` does, but leave the new parameters in the model; see `refresh`."""
@@ -240,7 +238,7 @@ class UserEngine:
         flat = self.replica.parameters
         slots = None if slices is None else self.layout.slots_in(slices)
         self._ask(Asked("refresh", slots=slots, to_write=to_write))
-        self._check_finite([flat] if slices is None else [flat[part] for part in slices])
+        self.check_finite([flat] if slices is None else [flat[part] for part in slices])
 
     def begin_method(self) -> None:
         """See `gossamer.cluster.job.PartsEngine`."""
@@ -262,7 +260,8 @@ class UserEngine:
             )
         return TrainReport(asked.num_steps, loss, num_samples)
 
-    def _check_finite(self, parts: Sequence[Tensor]) -> None:
+    def check_finite(self, parts: Sequence[Tensor]) -> None:
+        """See `gossamer.cluster.job.PartsEngine`."""
         replica = self.replica
         if not all(map(is_finite, parts)):
             raise NonFiniteError(

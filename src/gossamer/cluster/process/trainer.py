@@ -18,7 +18,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -307,6 +307,13 @@ class ThreadTrainer:
             self._progress.aside_s += max(0.0, taken_ns / 1e9 - self._parts.loop_s)
         return result
 
+    async def _timed_steps(self, work: Callable[[], TrainReport]) -> TrainReport:
+        """Run inner steps as `_timed` does, and add their useful time to their report."""
+        progress = self._progress
+        before_s = progress.train_s() - progress.aside_s
+        report = await self._timed(work)
+        return replace(report, useful_s=max(0.0, progress.train_s() - progress.aside_s - before_s))
+
     def _pacer(self) -> Callable[[], None]:
         """Return the callback after each step, which counts progress, paces and stops training."""
         due = time.monotonic()
@@ -327,7 +334,7 @@ class ThreadTrainer:
 
     async def train(self, num_steps: int) -> TrainReport:
         pacer = self._pacer()
-        report = await self._timed(
+        report = await self._timed_steps(
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
         self._is_in_parts = False
@@ -339,8 +346,8 @@ class ThreadTrainer:
         pacer, parts = self._pacer(), self._parts
         self._is_in_parts = True
         if parts is not None:
-            return await self._timed(lambda: parts.train_in_parts(num_steps, pacer))
-        return await self._timed(
+            return await self._timed_steps(lambda: parts.train_in_parts(num_steps, pacer))
+        return await self._timed_steps(
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
 
@@ -350,6 +357,10 @@ class ThreadTrainer:
         await self._in_thread(partial(self._parts.refresh, slices, to_write=to_write))
         if slices is None and self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
             await self._in_thread(return_unused_memory)
+
+    async def check_finite(self) -> None:
+        if self._parts is not None:  # other engines check each step's gradient
+            await self._in_thread(partial(self._parts.check_finite, [self._replica.parameters]))
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
         engine, pacer = self._own_steps, self._pacer()

@@ -184,7 +184,9 @@ class UpdateGuard:
     async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
         assert self._judge is not None
         norm = await self._ctx.compute_untaped(measure)
-        if math.isnan(norm):  # the method's own check ends the worker
+        if math.isnan(norm):  # the trainer's check ends the worker, or else the method's
+            if self._parts is not None:
+                await self._parts.check_finite()
             return 0
         return int(await self._judge.rejects(norm, partial(self._norm_of, weights)))
 
