@@ -470,7 +470,8 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     membership.seats[1].phase = "lost"
     process.peer_id, process._view = 0, view_of(membership)
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
-    process._client = SimpleNamespace(connected=False)  # type: ignore[assignment]
+    answer = SimpleNamespace(expiry="")
+    process._client = SimpleNamespace(connected=False, answer=answer)  # type: ignore[assignment]
     process._warn_of_cut_off()
     process._warn_of_cut_off()
     (message,) = told
