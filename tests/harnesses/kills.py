@@ -24,6 +24,7 @@ from gossamer.cluster.export import syncer_folder, worker_folder
 from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.utils.checkpoint_folders import LOCK
+from gossamer.utils.metrics_file import METRICS
 from harnesses.processes import PATIENCE_S, Cluster, Process
 
 POINTS = ("saving", "naming", "removing", "storing", "training")
@@ -314,7 +315,7 @@ class Kills:
         partial = [name for name in names if name.startswith(".")]
         rounds = [name for name in names if name.startswith("round-")]  # a syncer keeps some too
         assert len(rounds) <= 2 * FOLDERS["worker"].kept, f"{root} keeps {names}"
-        others = [name for name in names if name not in (*saved, *rounds, *partial, TAPE)]
+        others = [name for name in names if name not in (*saved, *rounds, *partial, TAPE, METRICS)]
         assert len(saved) <= kind.kept + (not in_order), f"{root} keeps {names}"
         for name in partial:  # what was written or removed when the process was killed
             is_new = (root / name).stat().st_ctime >= self._began_s

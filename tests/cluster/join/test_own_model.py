@@ -144,7 +144,7 @@ def test_predictions_leave_each_module_in_its_mode() -> None:
     """Who fine-tunes a model often keeps its batch normalisation in `eval`."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model[1].eval()
-    UserEngine(model, predict=lambda own: own(torch.ones(1, 2)))._predictions()
+    UserEngine(model)._call_on_model(lambda own: own(torch.ones(1, 2)))
     assert [module.training for module in model.modules()] == [True, True, False]
 
 
