@@ -363,7 +363,7 @@ def run_syncer(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
             listen=options.get("listen", "127.0.0.1:0"),
             credentials=credentials_of(options, f"syncer-{index}"),
         ),
-        folder=Path(options["folder"]),
+        folder=options["folder"],
         index=index,
         events=tell,
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -19,6 +18,7 @@ from gossamer.commands.processes import (
     connection_of,
     event_sink,
     prepare_process,
+    require_cluster_extra,
     run_process,
     set_up_process,
     user_loops_of,
@@ -52,11 +52,13 @@ def syncer(
     proxy: ProxyOption = None,
     rate: RateOption = None,
     out: Annotated[
-        Path,
+        str,
         typer.Option(
-            metavar="DIR", help="Folder for its checkpoints; {run} stands for the run's id."
+            metavar="DIR|URL",
+            help="Folder for its checkpoints; {run} stands for the run's id. With a URL, such as "
+            "s3://bucket/run, they are also copied there.",
         ),
-    ] = Path("runs/cluster-{run}"),
+    ] = "runs/cluster-{run}",
     changes: SetOption = None,
     json: JsonOption = False,
     tied: TiedOption = False,
@@ -75,13 +77,17 @@ def syncer(
 
         gossamer syncer --method decoupled_diloco --workers 2 --rounds 20 --join 127.0.0.1:7700
     """
+    require_cluster_extra()
+    from gossamer.cluster.storage.remote import Home
+
+    folder = Home.of(out).folder
     if recipe is None:
-        set_up_process(out)
+        set_up_process(folder)
         loaded, _ = user_loops_of(method, workers, rounds, changes or [])
     elif (method, workers, rounds) != (None, None, None):
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     else:
-        loaded = prepare_process(recipe, changes or [], out=out)
+        loaded = prepare_process(recipe, changes or [], out=folder)
     from gossamer.cluster.process.syncer import SyncerProcess
     from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
     from gossamer.deployment import job_of, settings_of

@@ -68,5 +68,5 @@ def refuse_url(path: Path, given_as: str = "--out") -> None:
     if re.match(r"\w[\w+.-]+:/", str(path)):
         raise ConfigError(
             f"{given_as} {without_secrets(str(path))!r}: a folder of this machine is needed; only "
-            f"`gossamer worker` and `gossamer.join` take a URL"
+            f"`gossamer worker`, `gossamer syncer` and `gossamer.join` take a URL"
         )

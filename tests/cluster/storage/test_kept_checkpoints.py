@@ -7,9 +7,11 @@ from pathlib import Path
 from unittest import mock
 
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.membership.lineage import Retention, series_of
 from gossamer.membership.protocol import Rollback
+from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses.checkpoints import RUN, trained
 
 BACK = Rollback(
@@ -49,6 +51,19 @@ def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None
         rounds.note({learner: (done, 1)})
     kept = {n: (label["merge"], label["learners"]) for n, label in rounds.labels().items()}
     assert kept == {1: (1, [0, 1]), 2: (2, [0])}
+
+
+def test_a_round_that_gains_a_learner_after_its_copy_is_copied_again(tmp_path: Path) -> None:
+    merges, rounds = syncer_in(tmp_path / "here")
+    copy = UrlCopy(Home(merges.root, f"file://{tmp_path}/there"), stem=rounds.stem, warn=print)
+    for passes in ([(0, 1)], [(1, 1), (0, 2)]):
+        for learner, done in passes:
+            merges.save(trained(0)[1])
+            rounds.note({learner: (done, 1)})
+        copy.push()
+        copy.bring_back(is_needed=True)  # waits for the copy
+    assert read_sealed(tmp_path / "there/round-000001")["learners"] == [0, 1]
+    assert not list(tmp_path.glob("there/merge-*"))
 
 
 class Killed(BaseException):

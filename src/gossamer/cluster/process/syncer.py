@@ -30,6 +30,7 @@ from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
+from gossamer.cluster.storage.syncer_copies import SyncerCopies
 from gossamer.cluster.storage.syncer_rounds import PASSED, SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
@@ -52,7 +53,7 @@ class SyncerProcess(Process):
 
     Args:
         job: what is run; must equal the coordinator's.
-        folder: for checkpoints; "{run}" in it stands for the beginning of the run's id.
+        folder: or URL, for checkpoints; "{run}" in it stands for the beginning of the run's id.
         index: which of the syncers, from 0.
         events: called with each event, as (kind, fields).
 
@@ -63,6 +64,8 @@ class SyncerProcess(Process):
     finished = "the workers have ended"
 
     _checkpoints: SyncerCheckpoints
+    _at_url: SyncerCopies | None = None
+    _has_entered = False
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
     _model: nn.Module | None = None  # a recipe's, until its first values are taken
 
@@ -71,7 +74,7 @@ class SyncerProcess(Process):
         job: SyncerWork,
         link: ProcessLink,
         *,
-        folder: Path,
+        folder: Path | str,
         index: int = 0,
         events: Events = silent,
     ) -> None:
@@ -84,7 +87,7 @@ class SyncerProcess(Process):
         job = job.on_host()
         self._build_evaluator = job.build_evaluator
         super().__init__(job, link, events)
-        self._home = Home(folder)
+        self._home = Home.of(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
 
@@ -115,16 +118,31 @@ class SyncerProcess(Process):
 
     def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name
-        root = self._use_folder(self._home, name, stem=SyncerCheckpoints.stem)
+        root = self._use_folder(self._home, name, stem=SyncerRounds.stem)
         self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
-        self._rounds = SyncerRounds(self._checkpoints, self._warn)
+        fetch = None if self._copies is None else self._copies.fetch
+        self._rounds = SyncerRounds(self._checkpoints, self._warn, fetch)
+        self._others_train = status.phase == "running"
+        if self._copies is not None:
+            own = self._home.below(name, run_id=self.run_id)
+            self._at_url = SyncerCopies(own, self._rounds, self._copies, self._warn)
         self._keep(self._rounds)
         self._journal = self._new_journal(root)
 
     def _offer(self) -> Offer:
         self._checkpoints.sweep()
+        if self._at_url is not None:
+            self._at_url.bring_back(others_train=self._others_train)
         self._rounds.numbers()  # reads them, for the reports
         return self._checkpoints.offer()
+
+    async def _leave_folder(self) -> None:
+        if self._at_url is not None and self._has_entered:  # a refused one leaves the URL alone
+            await self._at_url.finish(
+                self._newest_view().rollbacks_until(self._checkpoints.generation)
+            )
+            self._copies = None
+        await super()._leave_folder()
 
     def _works_without_coordinator(self) -> bool:
         """Return whether letters still arrive. If none do, the workers may have ended."""
@@ -209,6 +227,7 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
+        self._has_entered = True
         self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
         return state
 
@@ -264,7 +283,9 @@ class SyncerProcess(Process):
             # The last letter of a learner that has finished is not read above.
             peers = self._newest_view().peers
             passed |= {peer.worker: (last, 0) for peer in peers if peer.phase == "finished"}
-            await self._in_thread("keeping a merge", self._rounds.note, passed)
+            is_news = await self._in_thread("keeping a merge", self._rounds.note, passed)
+            if is_news and self._copies is not None:
+                self._copies.push()
             self._keeper.tell_need(last, beside=self._checkpoints.kept)
 
     def totals(self) -> dict[str, Any]:

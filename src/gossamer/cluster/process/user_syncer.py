@@ -84,7 +84,7 @@ class UserSyncerProcess(SyncerProcess):
         job: UserSyncerJob,
         link: ProcessLink,
         *,
-        folder: Path,
+        folder: Path | str,
         index: int = 0,
         events: Events = silent,
     ) -> None:

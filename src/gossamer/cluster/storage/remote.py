@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS, abandoned_name
-from gossamer.cluster.storage.checkpoint import VERSIONS
+from gossamer.cluster.storage.checkpoint import VERSIONS, SyncerCheckpoints
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
@@ -86,12 +86,16 @@ class UrlCopy:
         home: the folder and the URL.
         stem: the beginning of the checkpoints' names.
         warn: called with the text of each error, in the thread.
+        other_files: False: only the checkpoints are copied.
     """
 
-    def __init__(self, home: Home, *, stem: str, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, home: Home, *, stem: str, warn: Callable[[str], None], other_files: bool = True
+    ) -> None:
         assert home.url is not None
         self._folder = home.folder
         self._stem = stem
+        self._has_other_files = other_files
         self._warn = warn
         self._store = UrlStore(home.url)
         self.url = self._store.shown
@@ -176,9 +180,9 @@ class UrlCopy:
         if local:
             newest = max(local)
             self._copy_checkpoint(newest, local[newest], names)
-            for number in sorted(local.keys() - self.labels.keys()):  # passed during a slow copy
+            for number in sorted(local.keys() - {newest}):
                 with suppress(FileNotFoundError):
-                    if _label((local[number] / STATE).read_bytes()).get("milestone"):
+                    if self._is_owed(number, local[number]):
                         self._copy_checkpoint(number, local[number], self._store.names())
             if newest in self.labels:
                 self._prune(newest)
@@ -186,9 +190,15 @@ class UrlCopy:
         for name in self._withdrawn:
             if name in names:
                 self._store.remove(name)
-        for path in self._other_files():
+        for path in self._other_files() if self._has_other_files else ():
             self._put(path, path.relative_to(self._folder).as_posix())
         self._may_have_uploads = False
+
+    def _is_owed(self, number: int, folder: Path) -> bool:
+        """Return whether an older checkpoint is a skipped milestone, or changed after its copy."""
+        if number not in self.labels:
+            return bool(_label((folder / STATE).read_bytes()).get("milestone"))
+        return f"{folder.name}/{STATE}" in self._copied and not self._is_copied(folder / STATE)
 
     def _abort_uploads(self) -> None:
         try:
@@ -230,6 +240,7 @@ class UrlCopy:
         """Return links to a checkpoint's files, which may be deleted before they are copied."""
         held = self._held
         remove(held)
+        stamp = _file_stamp(folder / STATE)
         try:
             shutil.copytree(folder, held, copy_function=os.link)
         except OSError:  # no links on this disk
@@ -237,7 +248,8 @@ class UrlCopy:
             if not folder.exists():
                 return None
             shutil.copytree(folder, held)
-        return held
+        # A syncer replaces a round's folder when another learner passes it.
+        return held if _file_stamp(held / STATE) == stamp else self._hold(folder)
 
     def _forget(self, checkpoint: str) -> None:
         number = self._numbered([checkpoint]).get(checkpoint)
@@ -255,7 +267,7 @@ class UrlCopy:
         """Yield the files that are not part of a checkpoint."""
         for path in sorted(self._folder.rglob("*")):
             parts = path.relative_to(self._folder).parts
-            is_checkpoint = parts[0].startswith((self._stem, "abandoned-"))
+            is_checkpoint = parts[0].startswith((self._stem, SyncerCheckpoints.stem, "abandoned-"))
             if path.is_file() and not is_checkpoint and not any(p.startswith(".") for p in parts):
                 yield path
 

@@ -19,7 +19,11 @@ PASSED = "passed"  # a learner's letter; its step: completed rounds; its note: `
 
 
 class SyncerRounds(Checkpoints):
-    """The kept merges of one syncer, by rounds, in the folder of its `merges`."""
+    """The kept merges of one syncer, by rounds, in the folder of its `merges`.
+
+    Args:
+        fetch: gets a round's folder, by name, from the syncer's URL.
+    """
 
     stem = ROUND_PREFIX
     digits = 6
@@ -27,13 +31,21 @@ class SyncerRounds(Checkpoints):
     kept = CHECKPOINTS_KEPT
     versions = SyncerCheckpoints.versions
 
-    def __init__(self, merges: SyncerCheckpoints, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        merges: SyncerCheckpoints,
+        warn: Callable[[str], None],
+        fetch: Callable[[str], None] | None = None,
+    ) -> None:
         super().__init__(merges.root, merges.run_id, warn)
-        self._merges = merges
+        self.merges = merges
+        self._fetch = fetch
         self._passed: dict[int, int] = {}  # rounds by learner
 
-    def note(self, passed: Mapping[int, tuple[int, int]]) -> None:
+    def note(self, passed: Mapping[int, tuple[int, int]]) -> bool:
         """Keep the newest merge for the rounds that learners have completed since it was saved.
+
+        Returns whether a round is new, or now has all learners: the two times to copy it to a URL.
 
         Args:
             passed: by learner, its completed rounds and the rounds between its checkpoints.
@@ -46,20 +58,38 @@ class SyncerRounds(Checkpoints):
             if self.retention.is_milestone(number) or (every and number % every == 0)
         }
         self._passed |= {learner: done for learner, (done, _) in passed.items()}
-        merge = max(self._merges.numbers())
+        merge = max(self.merges.numbers())
         marks = {number: {"milestone": self.retention.is_milestone(number)} for number in due}
+        is_news = False
         for number in sorted(self.retention.kept(marks)):
             learners = sorted(learner for learner, done in self._passed.items() if done >= number)
-            self.link(number, self._merges, merge, {"merge": merge, "learners": learners})
+            is_news |= number not in self.labels() or len(learners) == len(self._passed)
+            self.link(number, self.merges, merge, {"merge": merge, "learners": learners})
         self._prune()
+        return is_news
+
+    def restore_newest(self) -> None:
+        """Replace the merges by the newest round's, if that is newer, as after a lost disk."""
+        rounds, merges = self.offer(), self.merges.offer()
+        if not rounds.numbers:
+            return
+        newest = rounds.numbers[-1]
+        merge = self.labels()[newest]["merge"]
+        if (rounds.generation, merge) > (merges.generation, max(merges.numbers, default=-1)):
+            self.merges.forget()
+            marks = {"milestone": False, "generation": rounds.generation}
+            self.merges.link(merge, self, newest, marks)
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
         """Also make the merge of the rollback's round the only one, unless that has been done."""
         super().abandon(rollbacks)
-        merges = self._merges
+        merges = self.merges
         to = rollbacks[-1].to_round
         if merges.offer().generation < last_generation(rollbacks):
             self._passed.clear()
+            if self._fetch is not None and not self.verify(to):
+                self._fetch(self._folder(to).name)
+                self.damaged()  # it may have replaced one
             if self.verify(to):
                 merges.link(self.labels()[to]["merge"], self, to, {"milestone": False})
         merges.abandon(rollbacks)
