@@ -56,9 +56,8 @@ def rollback(
         gossamer rollback run.sqlite --to 120 --skip-data
     """
     require_cluster_extra()
-    from gossamer.cluster.coordinator.store import StoreInUse, address_file
+    from gossamer.cluster.coordinator.store import address_file, is_in_use
     from gossamer.cluster.net.addresses import reachable
-    from gossamer.launch.rollback import roll_back
     from gossamer.membership.protocol import RollbackRequest
 
     if skip_data and to is None:
@@ -69,13 +68,14 @@ def rollback(
     if (store := _store_of(run)) is not None:
         if is_launched := _is_launched(store.parent):
             then = f"continue with: {gossamer_command('launch', '--resume', store.parent)}"
-        try:
-            reply = roll_back(store, request, is_launched=is_launched)
-        except StoreInUse:
-            if not address_file(store).is_file():
-                raise
+        if address_file(store).is_file() and is_in_use(store):
             address = reachable(address_file(store).read_text(encoding="utf-8"))
             run = str(store.parent) if is_launched else address  # a folder names its certificates
+        else:
+            # Only here: it imports PyTorch, and meanwhile a running run would remove checkpoints.
+            from gossamer.launch.rollback import roll_back
+
+            reply = roll_back(store, request, is_launched=is_launched)
     if reply is None:
         reply = ask(run, certs, lambda client: client.roll_back(request), proxy)
         then = f"all processes are stopping; when they have ended, {then}"
@@ -89,10 +89,14 @@ def rollback(
 
 def _store_of(run: str) -> Path | None:
     """Return the store that the argument names; None for an address. Raises `ConfigError`."""
+    from gossamer.cluster.coordinator.store import is_store
+
     path = Path(run)
     if ":" in run and not path.exists():
         return None
     stores = [path] if path.is_file() else list(path.glob("*.sqlite"))
+    # The header of an earlier release's store may still be in its write-ahead log.
+    stores = [store for store in stores if is_store(store) or Path(f"{store}-wal").exists()]
     if len(stores) != 1:
         raise ConfigError(
             f"found {len(stores)} stores of a coordinator at {run!r}; give its --store, the folder "
@@ -116,5 +120,7 @@ def _print_possible(reply: RollbackReply, *, json: bool) -> None:
     for series in reply.possible:
         workers = ", ".join(map(str, series.learners))
         typer.echo(f"round {rounds_text(series)}: kept by worker {workers}")
+    for back in reply.rollbacks[-1:]:
+        print_note(f"the last rollback was from round {back.from_round} to round {back.to_round}")
     if not reply.possible:
         print_note("no round is possible: the processes have reported no common checkpoint")

@@ -28,8 +28,8 @@ RunArgument = Annotated[
     str,
     typer.Argument(
         metavar="ADDRESS|RUN",
-        help="Address of the coordinator (HOST:PORT), or the folder of a launched run or "
-        "of the coordinator's --store.",
+        help="Address of the coordinator (HOST:PORT), its --store, or the folder of that or "
+        "of a launched run.",
     ),
 ]
 
@@ -108,7 +108,7 @@ def ask(
     """Return the answer of a run's coordinator.
 
     Args:
-        run: its address, or a folder with its store.
+        run: its address, its store, or a folder with that.
         certs: folder with a certificate; None: the one that a launched run's recipe names.
         proxy: the URL of an HTTP proxy to connect through.
 
@@ -117,11 +117,11 @@ def ask(
     require_cluster_extra()
     from gossamer.cluster.coordinator.client import Client
 
-    if not Path(run).is_dir() and ":" not in run:
+    if not Path(run).exists() and ":" not in run:
         raise ConfigError(
             f"no folder {run!r}; give the folder of a run, or the HOST:PORT of its coordinator"
         )
-    address = _address_of(Path(run)) if Path(run).is_dir() else run
+    address = _address_of(Path(run)) if Path(run).exists() else run
     credentials = _credentials(certs or _certificates_of(Path(run)))
 
     async def call() -> T:
@@ -139,16 +139,17 @@ def ask(
     return asyncio.run(call())
 
 
-def _address_of(folder: Path) -> str:
-    from gossamer.cluster.coordinator.store import ADDRESS_SUFFIX
+def _address_of(run: Path) -> str:
+    from gossamer.cluster.coordinator.store import ADDRESS_SUFFIX, address_file
     from gossamer.cluster.net.addresses import reachable
 
-    files = sorted(folder.glob(f"*{ADDRESS_SUFFIX}"))
+    found = run.glob(f"*{ADDRESS_SUFFIX}") if run.is_dir() else [address_file(run)]
+    files = [file for file in found if file.is_file()]
     if len(files) != 1:
-        report = gossamer_command("report", folder)
+        report = gossamer_command("report", run)
         number = f"{len(files)} coordinators run" if files else "no coordinator runs"
         raise ConfigError(
-            f"{number} in {str(folder)!r}; give the HOST:PORT of one, or look at the results of a "
+            f"{number} in {str(run)!r}; give the HOST:PORT of one, or look at the results of a "
             f"run that has ended: {report}"
         )
     return reachable(files[0].read_text(encoding="utf-8"))

@@ -14,6 +14,7 @@ from gossamer.cluster.settings import inner_steps_in
 from gossamer.cluster.storage.abandoned import (
     move_aside,
     read_rollbacks,
+    write_beside_store,
     write_rollbacks,
 )
 from gossamer.cluster.storage.results import abandon_results
@@ -54,6 +55,7 @@ def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> Rol
         elif request.to_round is not None:
             membership.go_back(reply.rollbacks, 0.0)
             store.save(membership.revision, saved | {"membership": persistence.dump(membership)})
+            write_beside_store(path, membership.run_id, reply.rollbacks)
     return reply
 
 

@@ -14,10 +14,15 @@ from gossamer.membership.state_machine import Membership
 GENERATIONS_AHEAD = 1000
 
 
-def decide(membership: Membership, request: RollbackRequest, inner_steps: int) -> RollbackReply:
+def decide(
+    membership: Membership, request: RollbackRequest, inner_steps: int, *, stops_at: int = 0
+) -> RollbackReply:
     """Return the possible rounds, and the run's rollbacks with the requested one.
 
     It replaces one from which the run has not begun yet. Raises `EventRefused` for another round.
+
+    Args:
+        stops_at: the rounds that a running run will have completed when it has stopped.
     """
     records = membership.seats
     kept = [series for record in records for series in record.kept]
@@ -36,7 +41,8 @@ def decide(membership: Membership, request: RollbackRequest, inner_steps: int) -
             f"(cluster.keep_checkpoints and cluster.milestone_every keep more)",
             permanent=True,
         )
-    saved = (n for s in kept for n in s.rounds if not is_abandoned(done, s.generation, n))
+    saved = [n for s in kept for n in s.rounds if not is_abandoned(done, s.generation, n)]
+    saved.append(stops_at)
     reached = max(membership.log.newest_started + 1, *saved)  # with the round that it diverged in
     skipped = [back.skipped_steps for back in done if request.skip_data or back.to_round <= to]
     of_workers = [series for record in records if record.role == "worker" for series in record.kept]

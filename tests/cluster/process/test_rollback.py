@@ -78,6 +78,8 @@ def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     run.start_all()
     uninterrupted = finished(run)
     assert gossamer("rollback", str(run.folder), "--to", "3").code == 0
+    away = run.folder / "worker-001"
+    assert select_models(away).rounds == 3  # no site knows it yet
     run.start_coordinator()
     run.start(0)
     run.coordinator.wait("waiting")
@@ -86,6 +88,7 @@ def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     assert select_models(run.folder).rounds == 3
     for file in run.folder.glob("run.sqlite*"):
         file.unlink()
+    assert select_models(away).rounds == 3  # only the other site knows it
     run.start_coordinator()
     run.start(1)
     run.coordinator.wait("entry", worker=1)
@@ -118,6 +121,72 @@ def test_a_running_run_goes_back_with_its_syncer(
     run.workers[0].wait("boundary", round=7)
     assert read_label(own / "round-000006")["generation"] > 0
     assert not any("momentum of zero" in e["message"] for e in run.syncers[0].find("warning"))
+
+
+def test_a_running_run_goes_back_from_the_round_that_it_stops_at(
+    cluster: Callable[..., Cluster], gossamer: Command
+) -> None:
+    run = cluster(method="diloco", hyperparameters={"inner_steps": 2}, rounds=10**4, **KEEPS)
+    run.start_all({worker: [("training", 5)] for worker in (0, 1)})
+    store = str(run.folder / "run.sqlite")
+    for worker in run.workers.values():
+        worker.wait("held")
+    while 3 not in gossamer("rollback", store, "--json").json["rounds"]:
+        assert not run.coordinator.ended
+    assert gossamer("status", store).code == 0
+    back = gossamer("rollback", store, "--to", "3", "--json").json
+    for worker in run.workers.values():
+        worker.go()
+    run.coordinator.wait_until("end", lambda it: it.ended)
+    assert back["from_round"] == max(complete(run.folder / "worker-000"))
+    assert "to round 3" in gossamer("rollback", store).err
+    assert (
+        gossamer("rollback", store, "--to", "3", "--json").json["from_round"] == back["from_round"]
+    )
+
+
+def test_a_file_that_is_no_store_is_left_alone(tmp_path: Path, gossamer: Command) -> None:
+    (file := tmp_path / "notes").touch()
+    assert gossamer("rollback", str(file)).code == 2 and not file.read_bytes()
+
+
+def test_a_syncer_on_new_machines_continues_and_goes_back_from_its_url(
+    cluster: Callable[..., Cluster], gossamer: Command
+) -> None:
+    options = {"inner_steps": 4, "quorum": 2}
+    run = cluster(
+        method="decoupled_diloco", hyperparameters=options, rounds=10**4, step_time_s=0.02, **KEEPS
+    )
+    there = run.folder / "there" / "syncer-000"
+
+    def train(machine: str, *, until: int) -> int | None:
+        """Train with an empty disk for the syncer, stop, and return the merge it began with."""
+        (disk := run.folder / machine).mkdir()
+        syncer = run.start_syncer(folder=f"file://{there.parent}", cwd=str(disk))
+        run.start(0)
+        run.start(1).wait("boundary", round=until)
+        assert gossamer("stop", run.address).code == 0
+        for process in (run.coordinator, syncer):
+            process.wait_until("end", lambda it: it.ended)
+        assert not any("copy to" in e["message"] for e in syncer.find("warning"))
+        (own,) = disk.rglob("syncer-000")
+        assert list(complete(there, "merge-")) == [max(complete(own, "merge-"))]
+        return next((event["merge"] for event in syncer.find("back")), None)
+
+    train("first", until=8)
+    (last,) = complete(there, "merge-")
+    run.start_coordinator()
+    assert train("second", until=max(complete(there)) + 4) == last
+    newest = read_sealed(max(complete(there).values()))
+    shutil.rmtree(*there.glob("merge-*"))  # as after a kill
+    run.start_coordinator()
+    assert train("third", until=max(complete(there)) + 4) == newest["merge"]
+    milestone = read_sealed(there / "round-000003")
+    assert gossamer("rollback", str(run.folder), "--to", "3").code == 0
+    run.start_coordinator()
+    assert train("fourth", until=8) == milestone["merge"]
+    (aside,) = there.glob("abandoned-*")
+    assert 6 in complete(aside) and complete(aside, "merge-")
 
 
 class Position:

@@ -59,6 +59,7 @@ from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
+from gossamer.cluster.storage.abandoned import write_beside_store
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
@@ -713,10 +714,15 @@ class Coordinator:
 
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
         """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
-        reply = decide(self.membership, request, inner_steps_in(self.settings.configuration))
+        membership, inner_steps = self.membership, inner_steps_in(self.settings.configuration)
+        reply = decide(membership, request, inner_steps)  # a refusal stops nothing
         if request.to_round is not None:
-            await self._drain(DismissRequest(worker=None), context)
-            self.membership.rollbacks = reply.rollbacks
+            stop = await self._drain(DismissRequest(worker=None), context)
+            if membership.phase == "running":
+                reply = decide(membership, request, inner_steps, stops_at=stop.round)
+            membership.rollbacks = reply.rollbacks
+            with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
+                write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
         return reply
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:

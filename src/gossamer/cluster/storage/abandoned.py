@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.utils.checkpoint_folders import check_version
 from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import FINAL, SUMMARY
+from gossamer.utils.run_files import FINAL, SUMMARY, SYNCER_GLOB, WORKER_GLOB
 
 ROLLBACKS = "rollbacks.json"
 RESULTS = ("model", FINAL, SUMMARY)  # the summary last, as it has the generation of the others
@@ -24,8 +25,27 @@ SCHEMA_VERSION = 1
 
 def read_rollbacks(folders: Iterable[Path], run_id: str | None) -> tuple[Rollback, ...]:
     """Return the newest list of a run's rollbacks in these folders. Raises `CheckpointError`."""
-    found: list[tuple[Rollback, ...]] = [()]
-    for path in (folder / ROLLBACKS for folder in folders):
+    return newest_record((folder / ROLLBACKS for folder in folders), run_id)[0]
+
+
+def records_in(run: Path) -> list[Path]:
+    """Return where a run's folder may record rollbacks: any of its processes may have been away."""
+    return [own / ROLLBACKS for own in (run, *run.glob(WORKER_GLOB), *run.glob(SYNCER_GLOB))]
+
+
+def records_of_stores(run: Path) -> list[Path]:
+    """Return the records beside stores in a run's folder, above it, and in the working folder."""
+    folders = (Path(), run, *run.resolve().parents)
+    found = (path for folder in folders for path in folder.glob(f"*.{ROLLBACKS}"))
+    return [path for path in found if os.access(path, os.R_OK)]
+
+
+def newest_record(
+    paths: Iterable[Path], run_id: str | None
+) -> tuple[tuple[Rollback, ...], Path | None]:
+    """Return the newest list of a run's rollbacks, and its file. Raises `CheckpointError`."""
+    found: dict[Path | None, tuple[Rollback, ...]] = {None: ()}
+    for path in paths:
         if not path.is_file():
             continue
         content = path.read_bytes()
@@ -34,18 +54,28 @@ def read_rollbacks(folders: Iterable[Path], run_id: str | None) -> tuple[Rollbac
             document = json.loads(content)
             if document["run_id"] == run_id:
                 listed = document["rollbacks"]
-                found.append(tuple(Rollback.model_validate(b, strict=False) for b in listed))
+                found[path] = tuple(Rollback.model_validate(b, strict=False) for b in listed)
         except (ValueError, KeyError, TypeError):
             raise CheckpointError(f"{path} is damaged; copy that of another worker") from None
-    return max(found, key=last_generation)
+    newest = max(found, key=lambda path: last_generation(found[path]))
+    return found[newest], newest
 
 
 def write_rollbacks(folder: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
     """Record a run's rollbacks in a folder. Raises `OSError`."""
+    _write(folder / ROLLBACKS, run_id, rollbacks)
+
+
+def write_beside_store(store: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
+    """Record a run's rollbacks for exports, which cannot open a locked store. Raises `OSError`."""
+    _write(Path(f"{store}.{ROLLBACKS}"), run_id, rollbacks)
+
+
+def _write(path: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
     listed = [back.model_dump() for back in rollbacks]
     document = {"schema_version": SCHEMA_VERSION, "run_id": run_id, "rollbacks": listed}
-    folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(folder / ROLLBACKS, json.dumps(document))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(path, json.dumps(document))
 
 
 def abandoned_name(rollbacks: Sequence[Rollback]) -> str:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.abandoned import read_rollbacks
+from gossamer.cluster.storage.abandoned import newest_record, records_in, records_of_stores
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
@@ -106,8 +106,9 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
     if run_id is None:
         models = _of_one_run(run, models)
     of_run = run_id or next((model.run_id for model in models if model.run_id), None)
-    recorded_in = [path for own in folders.values() for path in (own, own.parent)]
-    back = read_rollbacks(dict.fromkeys(recorded_in), of_run)
+    home = next((own.parent for own in folders.values()), run)
+    stores = records_of_stores(home) if run_id is None else []
+    back, record = newest_record([*records_in(home), *stores], of_run)
     abandoned = [model for model in models if back and not _follows(model, back[-1])]
     models = [model for model in models if model not in abandoned]
     verified: set[SavedModel] = set()  # membership tests only
@@ -117,17 +118,26 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
         if not damaged:
             paths = {model.worker: model.path for model in chosen}
             left_out = {
-                worker: _why_left_out([m for m in models + abandoned if m.worker == worker], chosen)
+                worker: _why_left_out([m for m in models if m.worker == worker], chosen)
                 for worker in folders
                 if worker not in paths
             }
+            for worker in {m.worker for m in abandoned} - {m.worker for m in models}:
+                left_out[worker] = (
+                    f"it has no model since the rollback to round {back[-1].to_round}"
+                )
+            if back and (chosen[0].generation or 0) < back[-1].generation:
+                _log.warning(
+                    "the run went back to round %d, as %s records", back[-1].to_round, record
+                )
             return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
     if abandoned:
         raise ConfigError(
-            f"the run went back to round {back[-1].to_round}, and {run} has no model of that round "
-            f"or from afterwards; copy the folder of worker {back[-1].workers[0]} to it"
+            f"the run went back to round {back[-1].to_round}, as {record} records, and {run} has "
+            f"no model of that round or from afterwards; use the folder of worker "
+            f"{back[-1].workers[0]}"
         )
     no_result = "" if result is None else f"no worker-NNN/{result}, and "
     raise ConfigError(
