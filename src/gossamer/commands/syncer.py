@@ -25,6 +25,15 @@ from gossamer.commands.processes import (
 )
 from gossamer.errors import ConfigError
 
+OutOption = Annotated[
+    str,
+    typer.Option(
+        metavar="DIR|URL",
+        help="Folder for its checkpoints; {run} stands for the run's id. With a URL, such as "
+        "s3://bucket/run, they are also copied there.",
+    ),
+]
+
 
 def syncer(
     recipe: OptionalRecipeArgument = None,
@@ -51,14 +60,7 @@ def syncer(
     advertise: AdvertiseOption = None,
     proxy: ProxyOption = None,
     rate: RateOption = None,
-    out: Annotated[
-        str,
-        typer.Option(
-            metavar="DIR|URL",
-            help="Folder for its checkpoints; {run} stands for the run's id. With a URL, such as "
-            "s3://bucket/run, they are also copied there.",
-        ),
-    ] = "runs/cluster-{run}",
+    out: OutOption = "runs/cluster-{run}",
     changes: SetOption = None,
     json: JsonOption = False,
     tied: TiedOption = False,
