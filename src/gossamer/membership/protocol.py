@@ -82,6 +82,14 @@ class Series(Message):
     generation: Counter
     left_out: tuple[Index, ...] = ()  # workers without which the last average was repeated
     learners: tuple[Index, ...] = ()  # workers whose checkpoints go with a syncer's, or the run's
+    inner_steps: tuple[Counter, Counter] | None = None  # a worker's, at the first and the last
+
+    def steps_at(self, completed: int) -> int | None:
+        """Return the inner steps done at one of the rounds; H is constant in a generation."""
+        if self.inner_steps is None or completed not in self.rounds:
+            return None
+        first, last = self.inner_steps
+        return first + (last - first) * self.rounds.index(completed) // max(1, self.count - 1)
 
     @property
     def rounds(self) -> range:
@@ -411,7 +419,7 @@ class Blame(Message):
     reason: Text
 
 
-class Standing(Figures):
+class ProgressReport(Figures):
     """A process's progress, as it reports it. A lease is renewed by `progress`."""
 
     round_started: RoundOrNone  # index of the newest round begun, -1: none
@@ -435,7 +443,10 @@ class Standing(Figures):
     size: ModelSize | None = None  # of a worker
 
 
-class Report(Standing, FromProcess):
+Standing = ProgressReport  # its name until 0.3.0
+
+
+class Report(ProgressReport, FromProcess):
     """A worker's or syncer's regular message."""
 
     kept: Kept = ()

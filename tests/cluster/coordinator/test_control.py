@@ -26,16 +26,16 @@ from gossamer.membership.protocol import (
     LogState,
     MalformedMessage,
     Message,
+    ProgressReport,
     Refusal,
     Report,
-    Standing,
     View,
     decode,
     encode,
 )
 
 RUN = "0" * 32
-STANDING = Standing(round_started=0, rounds_completed=0, progress=1)
+PROGRESS = ProgressReport(round_started=0, rounds_completed=0, progress=1)
 REPORT = Report(
     worker=3, run_id=RUN, incarnation=1, round_started=7, rounds_completed=7, progress=9, loss=2.5,
 )  # fmt: skip
@@ -96,8 +96,13 @@ def test_what_is_not_as_it_must_be_is_refused(fields: dict[str, Any], fault: str
 @pytest.mark.parametrize("field", sorted(Report.model_fields))
 def test_no_field_takes_just_anything(field: str) -> None:
     for nonsense in ([], {}, [[]], "x" * 4000):
-        if nonsense == [] and field in ("unreached", "sent_to", "in_vain_s", "pairs"):
+        if nonsense == [] and field in ("unreached", "sent_to", "in_vain_s", "pairs", "kept"):
             continue  # none
+        if nonsense == {} and field == "update_norms":
+            continue  # all unknown
+        if isinstance(nonsense, str) and field == "asks_to_end":  # a user's text is cut
+            assert decode(changed(REPORT, asks_to_end=nonsense), Report).asks_to_end == "x" * 2048
+            continue
         with pytest.raises(MalformedMessage):
             decode(changed(REPORT, **{field: nonsense}), Report)
 
@@ -246,7 +251,7 @@ async def test_refusals_are_typed() -> None:
     async with answering(encode(REPLY), given_up) as client:
         await client.join(**JOINING)
         with pytest.raises(OutOfSync, match="no progress"):
-            await client.report(STANDING)
+            await client.report(PROGRESS)
     taken = encode(Refusal(code="full", message="all taken", permanent=False))
     async with answering(taken) as client:
         with pytest.raises(JoinRefused, match="all taken"):
@@ -264,7 +269,7 @@ async def test_who_takes_part_goes_on_without_a_coordinator_that_refuses_it() ->
     for answer in (encode(refusal), grpc.StatusCode.UNIMPLEMENTED, b"what?"):
         async with answering(encode(REPLY), answer) as client:
             await client.join(**JOINING)
-            assert not await client.report(STANDING)
+            assert not await client.report(PROGRESS)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     async for _ in client.watch(lambda: (0, 0)):
@@ -279,7 +284,7 @@ async def test_a_report_is_made_once_and_a_goodbye_is_not_waited_for() -> None:
 
     async with answering(encode(REPLY), grpc.StatusCode.UNAVAILABLE) as client:
         await client.join(**JOINING)
-        assert not await client.report(STANDING)
+        assert not await client.report(PROGRESS)
         assert client.calls["Report"] == 1
         assert not client.connected
         assert not await client.leave("stopped", "x" * 5000, timeout_s=0.05)
@@ -335,7 +340,7 @@ async def test_an_answer_begins_the_patience_anew(monkeypatch: pytest.MonkeyPatc
         await client.join(**JOINING)
         monkeypatch.setattr("gossamer.cluster.coordinator.client.AWAY_PATIENCE_S", 0.0)
         client.check_reach()
-        assert not await client.report(STANDING)
+        assert not await client.report(PROGRESS)
         with pytest.raises(RunFailed):
             client.check_reach()
         with pytest.raises(RunFailed):

@@ -59,6 +59,7 @@ from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
+from gossamer.cluster.storage.abandoned import write_beside_store
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
@@ -171,7 +172,7 @@ class Coordinator:
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
-        self._closing = False
+        self._closing = self._is_closed = False
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
@@ -287,7 +288,16 @@ class Coordinator:
         return address
 
     async def close(self, grace_s: float = 1.0) -> None:
-        """Close all connections; the store keeps the run."""
+        """Close all connections and the store, which keeps the run."""
+        await self.stop_serving(grace_s)
+        self._is_closed = True
+        self._store.close()
+        self._trackers.close()
+
+    async def stop_serving(self, grace_s: float) -> None:
+        """Close all connections; the history takes measurements until `close`."""
+        if self._closing:
+            return
         self._closing = True
         for watcher in self._watchers.values():
             watcher.set()
@@ -299,8 +309,6 @@ class Coordinator:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._store.close()
-        self._trackers.close()
 
     @property
     def advice(self) -> tuple[str, ...]:
@@ -331,9 +339,9 @@ class Coordinator:
 
     def note_measurement(self, event: Mapping[str, Any]) -> None:
         """Add a launcher's evaluation of the averaged model to the history, unless it is closed."""
-        if not self._closing:
+        if not self._is_closed:
             index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
-            generation = self.membership.generation
+            generation = self.membership.generation if index else 0  # the start is before all
             fields = {"round": index, "eval_loss": loss, "replica": False}
             self.history.add("measure", fields, generation)
             if l2:
@@ -706,10 +714,15 @@ class Coordinator:
 
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
         """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
-        reply = decide(self.membership, request, inner_steps_in(self.settings.configuration))
+        membership, inner_steps = self.membership, inner_steps_in(self.settings.configuration)
+        reply = decide(membership, request, inner_steps)  # a refusal stops nothing
         if request.to_round is not None:
-            await self._drain(DismissRequest(worker=None), context)
-            self.membership.rollbacks = reply.rollbacks
+            stop = await self._drain(DismissRequest(worker=None), context)
+            if membership.phase == "running":
+                reply = decide(membership, request, inner_steps, stops_at=stop.round)
+            membership.rollbacks = reply.rollbacks
+            with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
+                write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
         return reply
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:
