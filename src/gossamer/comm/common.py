@@ -10,6 +10,7 @@ from torch import Tensor
 from gossamer.codec import PLAIN
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
+from gossamer.training.layout import has_blocks, new_like
 
 
 class CommonVectors:
@@ -48,6 +49,8 @@ class CommonVectors:
         """Return the vectors, or how far they have moved."""
         first = self._vectors[0]
         count = len(self._vectors)
+        if out is None and has_blocks(first):
+            out = new_like(first.expand(count, -1)).view(-1)
         values = first.new_empty(count * len(first)) if out is None else out
         for part, vector in zip(values.chunk(count), self._vectors, strict=True):
             part.copy_(vector)

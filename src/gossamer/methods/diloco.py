@@ -51,6 +51,7 @@ from gossamer.comm.outer_step import average_outer_gradient, outer_gradient, out
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.training.layout import copy_of, new_like
 from gossamer.training.replica import Replica
 
 
@@ -81,7 +82,7 @@ class DiLoCo(OuterMethod):
 
     def init(self, replica: Replica) -> DiLoCoState:
         start = replica.parameters
-        return DiLoCoState(anchor=start.clone(), momentum=start.new_zeros(start.shape))
+        return DiLoCoState(anchor=copy_of(start), momentum=new_like(start).zero_())
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(DiLoCoState, state)

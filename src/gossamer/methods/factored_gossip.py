@@ -71,7 +71,7 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.mixing.subsets import select_subset
-from gossamer.training.layout import ParameterLayout, gather, new_like, scatter
+from gossamer.training.layout import ParameterLayout, copy_of, gather, new_like, scatter
 from gossamer.training.replica import Replica
 
 Mix = Literal["none", "pair", "global"]
@@ -166,7 +166,7 @@ class FactoredGossip(OuterMethod):
 
     def init(self, replica: Replica) -> FactoredGossipState:
         start = replica.parameters
-        return FactoredGossipState(point=start.clone(), momentum=start.new_zeros(start.shape))
+        return FactoredGossipState(point=copy_of(start), momentum=new_like(start).zero_())
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FactoredGossipState, state)

@@ -58,7 +58,7 @@ from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, st
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
-from gossamer.training.layout import ParameterLayout, gather, scatter
+from gossamer.training.layout import ParameterLayout, gather, scatter, subtract_from_
 from gossamer.training.replica import Replica
 
 PAPER_LAYERS = 3  # of a fragment
@@ -177,7 +177,7 @@ class StreamingDiLoCo(OuterMethod):
         self, replica: Replica, state: StreamingDiLoCoState, part: Fragment
     ) -> Tensor:
         """Return a fragment's outer gradient, anchor_p - theta_p."""
-        return gather(state.anchor, part.slices).sub_(gather(replica.parameters, part.slices))
+        return subtract_from_(state.anchor, part.slices, gather(replica.parameters, part.slices))
 
     def _receive(self, replica: Replica, state: StreamingDiLoCoState, part: Fragment) -> None:
         """Blend a fragment's update in: theta_p <- a theta_p + (1 - a) anchor_p."""

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.sharding import elementwise
-from gossamer.training.layout import BLOCK_VALUES, blocks_of, new_like, temporary
+from gossamer.training.layout import BLOCK_VALUES, blocks_of, converted, new_like, temporary
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -127,7 +127,7 @@ def radial_directional_average(
     for these, (mean, *blocks) in _row_blocks(rows, direction, *vectors):
         mean.zero_()
         for block, scale in zip(blocks, scales, strict=True):
-            mean.add_(block.to(torch.float64, copy=True).mul_(scale[these]).to(mean.dtype))
+            mean.add_(converted(converted(block, torch.float64).mul_(scale[these]), mean.dtype))
     length = row_norms(direction, rows)
     radius = sum(share * norm for share, norm in zip(shares, norms, strict=True)) / total
     has_cancelled = length < CANCELLED

@@ -278,17 +278,23 @@ def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
         beat()
 
 
-def temporary(block: Tensor, number: int = 0) -> Tensor | None:
+def temporary(block: Tensor, number: int = 0, dtype: torch.dtype | None = None) -> Tensor | None:
     """Return memory like a block, for `out=`; None where PyTorch should allocate it.
 
-    It is this thread's same memory for each `number`, so use it up before calling other code.
+    It is this thread's same memory for each `number` and type, so use it before other code does.
     glibc would give each block other memory, which is not in the cache and fragments the heap.
     """
     is_long = BLOCK_VALUES // 4 < block.numel() <= BLOCK_VALUES
-    if not is_long or type(block) is not Tensor or not block.is_cpu or block.dim() != 1:
+    if not is_long or type(block) is not Tensor or not block.is_cpu:
         return None
-    memory = _temporary(threading.get_ident(), number, block.dtype, BLOCK_VALUES)
-    return memory if block.numel() == BLOCK_VALUES else memory[: block.numel()]
+    memory = _temporary(threading.get_ident(), number, dtype or block.dtype, BLOCK_VALUES)
+    return memory if block.shape == memory.shape else memory[: block.numel()].view(block.shape)
+
+
+def converted(block: Tensor, dtype: torch.dtype, number: int = 0) -> Tensor:
+    """Return a copy of a block in this type, in the memory of `temporary`."""
+    memory = temporary(block, number, dtype)
+    return block.to(dtype, copy=True) if memory is None else memory.copy_(block)
 
 
 @lru_cache(maxsize=8)

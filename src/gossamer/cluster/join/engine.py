@@ -45,6 +45,7 @@ from gossamer.cluster.storage.user_state import RankStates
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
+from gossamer.training.layout import new_like
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.streams import finish_queued
@@ -275,7 +276,7 @@ class UserEngine:
     def scratch(self) -> Tensor:
         """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
         if self._scratch is None:
-            self._scratch = torch.empty_like(self.replica.parameters)
+            self._scratch = new_like(self.replica.parameters)
         return self._scratch
 
     def predict(

@@ -24,7 +24,16 @@ from gossamer.cluster.join.state_device import StateOn, choose_state_device
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError
 from gossamer.training.buffers import BufferLayout
-from gossamer.training.layout import WRAPPED, ParameterLayout, Slot, merge, plain_name
+from gossamer.training.layout import (
+    WRAPPED,
+    ParameterLayout,
+    Slot,
+    blocks_of,
+    converted,
+    merge,
+    new_like,
+    plain_name,
+)
 from gossamer.training.tensor_kinds import dense_parts, exported_tensors, overlapping, unusual_kind
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
@@ -87,7 +96,7 @@ class UserParameters:
         self.device, self.device_note = choose_state_device(
             state_on, trained, numel * dtype.itemsize, site
         )
-        self.flat = torch.empty(numel, dtype=dtype, device=self.device)
+        self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         self.whole = site.combine(self.flat, self.shapes)
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
@@ -257,7 +266,7 @@ class UserParameters:
             if is_same_memory(now, flat):
                 continue
             if now.dtype.itemsize < flat.dtype.itemsize:
-                flat.add_(now.to(flat.device).to(flat.dtype).sub_(flat.to(now.dtype)))
+                _add_change_(flat, now.to(flat.device))
             else:
                 flat.copy_(now)
         for copy, part, flat, shape in self._masters(slots):
@@ -268,6 +277,14 @@ class UserParameters:
         """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
+
+
+@as_one_call
+def _add_change_(flat: Tensor, now: Tensor) -> None:
+    """Add to `flat` how far `now` is from `flat` in the fewer bits of `now`."""
+    for exact, trained in blocks_of(flat, now):
+        given = converted(converted(exact, now.dtype), flat.dtype)
+        exact.add_(converted(trained, flat.dtype, 1).sub_(given))
 
 
 def _check_buffers(buffers: BufferLayout) -> None:
