@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import Tensor
 
 import gossamer as gm
+from gossamer.comm import outer_step
 from gossamer.comm.state import set_progress
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -173,3 +175,15 @@ def test_clipping_names_the_worker() -> None:
     method = gm.DiLoCo(inner_steps=H, update_guard=False, norm_ratio_max=10)
     run(method, faults=wild_at(45), listener=Told())
     assert any("worker 1" in line and "norm_ratio_max" in line for line in told)
+
+
+@pytest.mark.parametrize("name", SYSTEMS[:2])
+def test_the_measured_update_is_the_outer_gradient_unless_it_is_dropped(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subtract = Mock(wraps=outer_step._subtract)
+    monkeypatch.setattr(outer_step, "_subtract", subtract)
+    shared = run(name, Quadratic(), faults=wild_at(75))
+    assert subtract.call_count == 3 + len(alarms(shared)) == 4  # and each worker's first round
+    monkeypatch.setattr(UpdateGuard, "measured_update", lambda guard, start: None)
+    assert shared.summary == run(name, Quadratic(), faults=wild_at(75)).summary

@@ -228,6 +228,13 @@ class Context(Outlet, Protocol):
         gradient takes none of its own.
         """
 
+    def measured_update(self, start: Tensor) -> Tensor | None:
+        """Return `scratch()` if the last `train` has left `start` minus the parameters in it.
+
+        The update guard computes that difference, and has found it finite. Otherwise the caller
+        computes the same bits, so the answer is not on a tape. See `outer_gradient`.
+        """
+
     async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Run `work`, arithmetic on vectors as long as the model, and return its result.
 

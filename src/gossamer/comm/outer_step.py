@@ -19,11 +19,16 @@ from gossamer.training.layout import blocks_of
 from gossamer.utils.tensors import is_finite
 
 
-async def outer_gradient(ctx: Context, start: Tensor) -> Tensor:
+async def outer_gradient(ctx: Context, start: Tensor, *, just_trained: bool = False) -> Tensor:
     """Return `start` [P] minus the replica's parameters, in `ctx.scratch()`.
+
+    Args:
+        just_trained: none of the three was written to since `ctx.train`, which may save a pass.
 
     Raises `NonFiniteError` unless it is finite.
     """
+    if just_trained and (measured := ctx.measured_update(start)) is not None:
+        return measured
     delta = ctx.scratch()
     is_usable = await ctx.compute(_subtract, start, ctx.replica.parameters, delta)
     if not is_usable:

@@ -89,7 +89,7 @@ class DiLoCo(OuterMethod):
         replica = ctx.replica
         async for round_ in ctx.rounds(state):
             await ctx.train(self.inner_steps)
-            delta = await outer_gradient(ctx, state.anchor)
+            delta = await outer_gradient(ctx, state.anchor, just_trained=True)
             again = partial(torch.sub, state.anchor, replica.parameters, out=delta)
             agreed = await average_outer_gradient(
                 ctx, round_, state, delta, again=again, compresses=self.compresses

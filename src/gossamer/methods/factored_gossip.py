@@ -174,7 +174,7 @@ class FactoredGossip(OuterMethod):
             async with ctx.task_group() as tasks:
                 mix1 = tasks.start(self._mix1(ctx, round_, state))
                 await ctx.train(self.inner_steps)
-                delta = await outer_gradient(ctx, state.point)
+                delta = await outer_gradient(ctx, state.point, just_trained=True)
             state.point = mix1.result()  # x; nothing needs z any longer, nor its memory
             await self._mix2(ctx, round_, delta)
             await outer_step(

@@ -260,6 +260,9 @@ class WorkerContext(Outlet, Mail):
     def scratch(self) -> Tensor:
         return self._trainer.scratch()
 
+    def measured_update(self, start: Tensor) -> Tensor | None:
+        return None if self._guard is None else self._guard.measured_update(start)
+
     async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         if self._in_thread is None:
             out = kwargs.get("out")

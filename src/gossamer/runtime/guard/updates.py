@@ -31,7 +31,7 @@ from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of, copy_of
+from gossamer.training.layout import blocks_of, copy_of, temporary
 from gossamer.utils.tensors import is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
@@ -83,6 +83,8 @@ class UpdateGuard:
         self._buffers: Tensor | None = None  # at the round's start
         self._trainings = 0  # in this round
         self._is_in_parts = False  # the newest training
+        self._keeps_updates = False  # the method asks for them, so it has the scratch vector anyway
+        self._kept_from: Tensor | None = None  # the base of the update that lies there
 
     def note_computed(self, work: object, args: Sequence[object], result: Any) -> None:
         """Note the method's newest arithmetic, which may be a copy of the parameters."""
@@ -94,6 +96,7 @@ class UpdateGuard:
         if not self._trainings and 0 < self._replica.buffers.numel() <= BUFFERS_MAX:
             self._buffers = self._replica.buffers.clone()
         self._trainings += 1
+        self._kept_from = None
 
     async def before_training(self, *, in_parts: bool) -> None:
         """Choose the base of the steps that follow."""
@@ -123,13 +126,25 @@ class UpdateGuard:
         if base is None:
             return
         parameters = self._replica.parameters
-        if not await self._verdict(self._rejects(partial(distance, parameters, base), base)):
+        if not await self._verdict(self._rejects(partial(self._measure, base), base)):
             return
         if self._parts is not None:
             await self._parts.refresh([slice(0, parameters.numel())], to_write=True)
         await self._ctx.compute(self._restore, base)
         if self._trainings == 1:
             self._ctx.progress.lose_round()
+
+    def _measure(self, base: Tensor) -> float:
+        out = self._ctx.scratch() if self._keeps_updates and not self._is_in_parts else None
+        norm = distance(self._replica.parameters, base, out)
+        self._kept_from = base if out is not None and norm < _OVERFLOW else None
+        return norm
+
+    def measured_update(self, start: Tensor) -> Tensor | None:
+        """See `Context.measured_update`."""
+        base, self._kept_from = self._kept_from, None
+        self._keeps_updates = True
+        return self._ctx.scratch() if base is start else None
 
     async def check_slices(self, slices: Sequence[slice], *, to_write: bool) -> None:
         """Check the slices that a method reads after training in parts; if suspect, all."""
@@ -212,6 +227,7 @@ class UpdateGuard:
     def _restore(self, base: Tensor) -> None:
         replica = self._replica
         replica.parameters.copy_(base)
+        self._kept_from = None
         self._restore_buffers()
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})
@@ -221,19 +237,25 @@ class UpdateGuard:
             self._replica.buffers.copy_(self._buffers)
 
 
-def distance(vector: Tensor, base: Tensor | None = None) -> float:
-    """Return the Euclidean distance from `base` or 0, in one pass; NaN unless all is finite."""
-    total = _squared_distance(vector, base)
+def distance(vector: Tensor, base: Tensor | None = None, out: Tensor | None = None) -> float:
+    """Return the Euclidean distance from `base` or 0, in one pass; NaN unless all is finite.
+
+    Args:
+        out: receives `base - vector`.
+    """
+    total = _squared_distance(vector, base, out)
     if math.isfinite(total):
         return math.sqrt(total)
     return _OVERFLOW if is_finite(vector) else math.nan
 
 
 @elementwise(sum)
-def _squared_distance(vector: Tensor, base: Tensor | None) -> float:
+def _squared_distance(vector: Tensor, base: Tensor | None, out: Tensor | None) -> float:
     if base is None:
         blocks = (block for (block,) in blocks_of(vector))
+    elif out is None:
+        blocks = (torch.sub(a, b, out=temporary(a)) for a, b in blocks_of(base, vector))
     else:
-        blocks = (block - start for block, start in blocks_of(vector, base))
+        blocks = (torch.sub(a, b, out=c) for a, b, c in blocks_of(base, vector, out))
     squares = [torch.dot(block, block) for block in blocks]
     return float(squares[0] if len(squares) == 1 else torch.stack(squares).sum())
