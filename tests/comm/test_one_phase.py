@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -70,14 +71,12 @@ def test_what_might_give_other_bits_keeps_two(average: str, settings: dict[str, 
     assert averaged(average, **settings)[1] > 2
 
 
-@pytest.mark.parametrize("early", [False, True])
 @pytest.mark.parametrize("average", AVERAGES)
 def test_on_a_lossy_link_both_take_the_mean_or_keep_their_own(
-    average: str, early: bool, monkeypatch: pytest.MonkeyPatch
+    average: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(segments, "PAIR_VALUES_MIN", 100)
-    rules = Rules(takes_means_early=early)
-    results = [averaged(average, seed=seed, loss=0.3, rules=rules)[0] for seed in range(8)]
+    results = [averaged(average, seed=seed, loss=0.3)[0] for seed in range(8)]
     ends = {(torch.equal(r, VALUES), torch.equal(r, MEAN.expand(2, -1))) for r in results}
     assert ends == {(True, False), (False, True)}
 
@@ -85,3 +84,23 @@ def test_on_a_lossy_link_both_take_the_mean_or_keep_their_own(
 def test_a_mean_that_overflows_is_not_adopted() -> None:
     values = torch.tensor([[1.0, -3e38], [2.0, 3e38]])
     assert torch.equal(averaged("all_reduce", values=values)[0], values)
+
+
+@pytest.mark.parametrize("numel", [10**5, 10**7, 10**8, 2 * 10**8, 10**9])
+@pytest.mark.parametrize("bandwidth", ["100Mbit/s", "100Gbit/s"])
+def test_the_link_rests_no_more_than_in_two_phases(numel: int, bandwidth: str) -> None:
+    async def work(ctx: WorkerContext, round_: Round) -> list[float]:
+        ctx._copies = False  # of payloads to the replica's device
+        times = [ctx.now()]
+        for kind, rules in (("one", Rules()), ("two", Rules(pairs_in_one_phase=False))):
+            ctx.rules = rules
+            await all_reduce_mean(ctx, round_.tag(kind), (0, 1), torch.empty(numel, device="meta"))
+            times.append(ctx.now())
+            await average_survivors(ctx, round_, f"{kind} more", torch.empty(numel, device="meta"))
+            times.append(ctx.now())
+        return [end - start for start, end in pairwise(times)]
+
+    network = Network(bandwidth=bandwidth, latency=f"{LATENCY_S}s")
+    taken = run_workers(2, work, network=network).results[0]
+    assert taken[0] < taken[2]
+    assert taken[1] < taken[3] + LATENCY_S  # its last list follows the last byte

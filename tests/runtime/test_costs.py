@@ -76,8 +76,11 @@ class LiveBytes(TorchDispatchMode):
 
 
 @pytest.mark.parametrize(("kind", "most"), [("again", 0.6), ("copy", 1.6), ("survivors", 0.8)])
-def test_an_average_takes_little_memory_beside_the_vector(kind: str, most: float) -> None:
+def test_an_average_takes_little_memory_beside_the_vector(
+    kind: str, most: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Both workers together, in vectors; what is on its way is a segment or two of each."""
+    monkeypatch.setattr("gossamer.comm.segments.PAIR_VALUES_MIN", 1 << 15)  # as if it were long
     values = torch.randn(2, 1 << 18, generator=torch.Generator().manual_seed(0))
     before = values.clone()
 

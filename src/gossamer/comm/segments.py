@@ -43,7 +43,7 @@ def num_segments(numel: int, num_workers: int) -> int:
 def num_pair_segments(numel: int) -> int:
     """Return the number of segments for an average in one phase, whose bits do not depend on it."""
     wanted = max(SEGMENTS_MAX, -(-numel // SEGMENT_VALUES_MAX))
-    return max(1, min(wanted, SEGMENT_MESSAGES_MAX, numel // PAIR_VALUES_MIN))
+    return max(1, min(wanted, SEGMENT_MESSAGES_MAX // 2, numel // PAIR_VALUES_MIN))
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class Pipeline:
         Means take memory of their own until they are taken. So they are taken as soon as
         contributions have arrived that left after them, which costs no time.
         """
-        is_costly = len(self) > SEGMENTS_MAX and self.segments[0].pieces
+        is_costly = self.has_one_phase or (len(self) > SEGMENTS_MAX and self.segments[0].pieces)
         return self._ahead + 1 if is_costly or self._ctx.rules.takes_means_early else len(self)
 
     async def advance(self, index: int, workers: tuple[int, ...]) -> Flight:

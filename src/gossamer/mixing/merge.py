@@ -23,6 +23,7 @@ CANCELLED = 1e-6
 """A mean direction shorter than this has none: the weighted average is taken instead."""
 
 
+@as_one_call
 def mean_of(values: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     """Return the mean of equal-shaped tensors, in `out` or a tensor of its own.
 

@@ -11,9 +11,11 @@ from gossamer.outer.fused import fused_add_
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
 from gossamer.utils.profiling import profiled
+from gossamer.utils.tensors import as_one_call
 
 
 @profiled("outer_step")
+@as_one_call
 def nesterov_step_(
     point: Tensor,
     velocity: Tensor,

@@ -120,7 +120,11 @@ class DataPath:
             route.logged_factor = factor
             most = factor * self.ends.limits.chunked_max
             _log.debug("%s gets up to %.0f bytes in chunks, and fetches more", route.name, most)
-        if now < route.chunks_until or not self._is_large(header, factor) or self.ends.number == split_address(self.address)[1]:
+        if (
+            now < route.chunks_until
+            or not self._is_large(header, factor)
+            or self.ends.number == split_address(self.address)[1]
+        ):
             return False
         try:
             self._open_port()
