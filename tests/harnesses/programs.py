@@ -141,7 +141,7 @@ def hold_at(holds: Holds, mute: dict[str, int]) -> None:
             await asyncio.Event().wait()
         num_bytes = self.header.num_bytes
         place: int = self.__dict__.get("place", -1)  # -1: the header is next
-        is_last = place >= num_bytes or (self._is_lent and frame == pack_trailer(0))
+        is_last = place >= num_bytes or (self._writer.is_pushed and frame == pack_trailer(0))
         if is_last and (self.header.tag.kind != "join" or self.header.tag.part):
             holds.reach(f"sending:{self.header.tag.kind}", self.header.tag.round_index)
         self.__dict__["place"] = 0 if place < 0 else place + len(frame)

@@ -77,14 +77,20 @@ class Sites:
         )
 
     async def add(
-        self, *, advertise: str | None = None, proxy: str | None = None, **more: float
+        self,
+        *,
+        advertise: str | None = None,
+        proxy: str | None = None,
+        one_port: int | None = None,
+        **more: float,
     ) -> GrpcTransport:
         worker = len(self.ends)
         settings = self.settings(f"worker-{worker}", proxy, **more)
         end = GrpcTransport(
             worker,
             "run",
-            listen="127.0.0.1:0",
+            listen=f"127.0.0.1:{one_port or 0}",
+            data_port=one_port,
             advertise=advertise,
             credentials=settings.credentials,
             limits=Limits(keepalive=self.keepalive_s),

@@ -7,6 +7,7 @@ site has one lease, one vote and one view, and no process holds the whole model.
 `placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
 has the handle with its operations. `elementwise` makes one command of a whole function. `channels`
 carry the commands, `moves` the values, and `crc` sums up bytes that lie on several ranks.
+`side_channel` carries the ranks' notices to rank 0.
 May import `errors` and `utils`.
 """
 

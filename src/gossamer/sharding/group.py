@@ -122,6 +122,7 @@ class ShardGroup:
         self._keys = itertools.count(1)  # of results; those of `store` are negative
         self._own_keys = itertools.count(-1, -1)
         self._released = deque[int]()  # the garbage collector adds to it, in any thread
+        self._tags = itertools.count(_VALUES + 1)
         self._jobs: dict[int, Future[Any]] = {}
         self._beats = Counter[int]()  # of each job
         self._num_served = 0  # commands, on a rank other than the first
@@ -151,6 +152,11 @@ class ShardGroup:
         key = next(self._own_keys)
         self._shards[key] = shard
         return Stored(key, shard)
+
+    def new_channels(self) -> dict[int, Channel]:
+        """Return channels beside those of the commands; only within a call, on all ranks."""
+        with self._ranks_alive():
+            return connect_channels(self._backend, next(self._tags))
 
     def hand_over(self) -> None:
         """Finish this thread's work on stored shards. All ranks do so and meet before their use."""

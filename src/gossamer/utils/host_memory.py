@@ -24,7 +24,7 @@ _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page cos
 _SPARE_BYTES = 16 << 20
 HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
-_KEPT_BLOCK_BYTES = 16 << 20
+_KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
 
 
@@ -65,9 +65,16 @@ def returned_memory(num_bytes: int) -> Tensor:
     size = -(-num_bytes // _LARGE_BYTES) * _LARGE_BYTES
     block = _spare_block(size) or _new_block(size)
     memory = np.frombuffer(block, np.uint8, count=num_bytes)
-    if size <= _KEPT_BLOCK_BYTES:
-        weakref.finalize(memory, _spare.append, block).atexit = False
+    if 2 * size <= _KEPT_BYTES:
+        weakref.finalize(memory, _keep, block).atexit = False
     return torch.from_numpy(memory)
+
+
+def _keep(block: memoryview) -> None:
+    _spare.append(block)
+    with suppress(IndexError, RuntimeError):  # another thread changes them; the next call trims
+        while sum(map(len, _spare)) > _KEPT_BYTES:
+            _spare.popleft()
 
 
 def _spare_block(size: int) -> memoryview | None:

@@ -48,9 +48,9 @@ async def test_each_direction_is_timed_when_its_connections_have_settled(
     def path(self: transfers._Measurement) -> PathState:
         peer = self._route.name
         looks[peer] += 1
-        if "worker-1" in peer and looks[peer] <= 2:  # a search that has ended too early
+        if "worker-0" in peer and looks[peer] <= 2:  # a search that has ended too early
             return PathState(1, True, 0.02, None, 1e5)
-        needed = 12 if "worker-0" in peer else 5
+        needed = 12 if "worker-1" in peer else 5
         return PathState(looks[peer], looks[peer] >= needed, 0.02, None, 1e5)
 
     monkeypatch.setattr(transfers._Measurement, "_path", path)
@@ -68,9 +68,9 @@ async def test_each_direction_is_timed_when_its_connections_have_settled(
 async def test_payloads_in_chunks_are_measured_too() -> None:
     async with connected(PATIENT, rate=2e7) as (first, second):
         first.routes[0].chunks_until = float("inf")
-        in_chunks, lent = await both_ways(first, second)
+        in_chunks, pushed = await both_ways(first, second)
     assert (in_chunks.connections, in_chunks.tcp) == (None, None) and in_chunks.rate > 0
-    assert lent.connections is not None
+    assert pushed.connections is not None
 
 
 @pytest.mark.usefixtures("near")

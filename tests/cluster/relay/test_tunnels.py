@@ -18,7 +18,7 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed
 from harnesses.relays import Proxy, http_proxy, relayed_sites
-from harnesses.transports import run
+from harnesses.transports import free_ports, run
 
 SMALL, LARGE = 1000, 1_000_000  # values; large payloads go to a data port
 _steps = itertools.count()
@@ -155,6 +155,15 @@ def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(certs: 
         router.close()
 
     run(main())
+
+
+async def test_workers_that_were_given_one_port_use_tunnels_without_a_warning(certs: Path) -> None:
+    async with relayed_sites(certs) as sites:
+        ends = [await sites.add(one_port=free_ports(1)) for _ in range(2)]
+        await exchange(ends)
+        assert [end.data_address for end in ends] == sites.addresses
+        assert set(paths(ends).values()) == {"tunnel"}
+        assert not is_in_chunks(ends) and not sites.warnings
 
 
 def test_another_member_at_a_private_address_is_not_taken_for_the_peer(certs: Path) -> None:

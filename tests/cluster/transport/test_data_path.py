@@ -1,4 +1,4 @@
-"""Large payloads are fetched over sockets of their own, or sent in chunks where that fails."""
+"""Large payloads are pushed over sockets of their own, or sent in chunks where that fails."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import socket
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
@@ -17,28 +17,31 @@ import torch
 from xxhash import xxh3_64_intdigest
 
 from gossamer.cluster.net.certs import Credentials, issue
-from gossamer.cluster.net.sockets import dial_tcp
+from gossamer.cluster.net.sockets import Connection, dial_tcp
+from gossamer.cluster.relay.protocol import Server
+from gossamer.cluster.transport.arrivals import Destination, Progress
+from gossamer.cluster.transport.blocks import Grant
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.cluster.transport.ends import memory_of
-from gossamer.cluster.transport.fetcher import ByteRange, Fetch, Fetcher
-from gossamer.cluster.transport.lender import Lender
+from gossamer.cluster.transport.ends import DataEnds, memory_of
+from gossamer.cluster.transport.growth import ConnectionSearch
+from gossamer.cluster.transport.lane import Lane, Piece, Push
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
-from gossamer.cluster.transport.pieces import DataPort, Manifest, pack_manifest, parse_manifest
-from gossamer.cluster.transport.wire import DTYPES, Header, Reason, Refused, are_finite
+from gossamer.cluster.transport.pusher import Cut
+from gossamer.cluster.transport.wire import DTYPES, Reason, are_finite
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD
-from gossamer.errors import PayloadCorrupt, PayloadNotFinite
+from gossamer.comm.traffic import CONTROL
+from gossamer.errors import ConfigError, LinkFailed, PayloadCorrupt, PayloadNotFinite
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
-from harnesses.transports import RUN, connected
+from harnesses.transports import RUN, connected, free_ports
 
 PATIENCE_S = 30.0
 TAG = Tag("mix1", 0)
 LARGE = numbers(300_000)  # 1.2 MB
 TOKEN = b"t" * 16
-LEND_ALL = Limits(chunked_max=0)
+PUSH_ALL = Limits(chunked_max=0)
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +59,10 @@ async def until(condition: Callable[[], object]) -> None:
 
 @asynccontextmanager
 async def through_links(
+    keepalive: float = Limits.keepalive,
     **line: Any,
 ) -> AsyncIterator[tuple[GrpcTransport, GrpcTransport, CuttableLink, CuttableLink]]:
-    """Workers 0 and 1, the link of worker 0's streams, and the link to its data port."""
+    """Workers 0 and 1, the link of worker 0's streams, and the link to worker 1's data port."""
     data = CuttableLink("")
     await data.open()
 
@@ -66,7 +70,10 @@ async def through_links(
         data.target = address
         return dial_tcp(data.address, timeout_s)
 
-    async with connected(LEND_ALL, dial=dial, **line) as (first, second):
+    async with connected(replace(PUSH_ALL, keepalive=keepalive), dial=dial, **line) as (
+        first,
+        second,
+    ):
         streams = CuttableLink(first._peer(1).address or "")
         first.set_peer(1, await streams.open())
         yield first, second, streams, data
@@ -78,9 +85,9 @@ async def through_links(
 async def test_a_large_payload_bypasses_grpc_and_is_counted(
     secure: bool, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("gossamer.cluster.transport.sender.chunk_of")
+    monkeypatch.delattr("gossamer.cluster.transport.chunked.chunk_of")
     threads = set(threading.enumerate())
-    payload = numbers(2_500_001).view(-1, 1)  # several pieces, and a short last block
+    payload = numbers(2_500_001).view(-1, 1)  # several blocks, and a short last one
     async with connected(certs=certs if secure else None) as (first, second):
         transfer = first.send(1, TAG, payload)
         received = await second.recv(0, TAG, PATIENCE_S)
@@ -92,7 +99,7 @@ async def test_a_large_payload_bypasses_grpc_and_is_counted(
         del received, payload
         await until(lambda: all(storage() is None for storage in storages))
     left = {thread.name for thread in set(threading.enumerate()) - threads}
-    assert not left & {"data port", "lend", "fetch"}
+    assert not left & {"data port", "take", "push"}
 
 
 @pytest.mark.parametrize("broken", ["data", "streams"])
@@ -109,6 +116,94 @@ async def test_a_connection_that_breaks_costs_only_what_was_on_it(broken: str) -
         await transfer.delivered()
         assert second.counters.bytes_received < 1.01 * payload.nbytes
         assert not second.counters.refused.get("unreachable")
+
+
+async def test_bytes_leave_before_any_answer_within_the_room_and_on_the_same_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    room = 1 << 19
+    monkeypatch.setattr("gossamer.cluster.transport.data_path.ROOM_BYTES", room)
+    async with through_links(keepalive=PATIENCE_S) as (first, second, streams, _):
+        await first.send(1, TAG, LARGE).delivered()
+        connection, *_ = first.data_ends.connections("worker-1")
+        assert connection._socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        arrivals = second.data_ends.arrivals
+        for step in 1, 2:  # the room comes back
+            streams.cut()
+            tags = [Tag("mix1", 0, step, segment=segment) for segment in range(3)]
+            transfers = [first.send(1, tag, LARGE) for tag in tags]
+            await until(lambda: arrivals.early_bytes >= room)
+            await asyncio.sleep(0.05)
+            assert arrivals.early_bytes < 1.1 * room
+            streams.restore()
+            for tag, transfer in zip(tags, transfers, strict=True):
+                assert same_bits(await second.recv(0, tag, PATIENCE_S), LARGE)
+                await transfer.delivered()
+        assert connection in first.data_ends.connections("worker-1")
+
+
+@pytest.mark.parametrize("fate", ["cancelled", "dropped"])
+async def test_the_early_blocks_of_a_message_without_room(fate: str) -> None:
+    later = TAG._replace(segment=1)
+    async with connected(Limits(keepalive=PATIENCE_S, untaken_max=1)) as (first, second):
+        arrivals = second.data_ends.arrivals
+        await first.send(1, TAG, LARGE).delivered()
+        transfer = first.send(1, later, LARGE)
+        await until(lambda: arrivals.early_bytes)
+        if fate == "cancelled":
+            transfer.cancel()
+        else:
+            arrivals.give_up(*arrivals._arrivals)
+            assert same_bits(await second.recv(0, later, PATIENCE_S), LARGE)
+            await transfer.delivered()
+        await until(lambda: len(arrivals) == arrivals.early_bytes == 0)
+        assert first.routes[0].early_bytes == first.routes[0].chunks_until == 0
+
+
+async def test_a_cancelled_payload_that_is_overwritten_is_withdrawn_and_not_corrupt(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    payload = numbers(1000)
+    is_summed, may_write = threading.Event(), threading.Event()
+
+    def pauses(block: memoryview) -> int:
+        checksum = xxh3_64_intdigest(block)
+        is_summed.set()
+        assert may_write.wait(PATIENCE_S)
+        return checksum
+
+    monkeypatch.setattr("gossamer.cluster.transport.lane.xxh3_64_intdigest", pauses)
+    async with through_links(keepalive=PATIENCE_S) as (first, second, streams, _):
+        transfer = first.send(1, TAG, payload)
+        await until(is_summed.is_set)
+        streams.cut()
+        transfer.cancel()
+        payload.fill_(torch.nan)
+        may_write.set()
+        await until(lambda: second.counters.bytes_received > payload.nbytes)
+        streams.restore()
+        with pytest.raises(LinkFailed, match="cancelled"):
+            await second.recv(0, TAG, PATIENCE_S)
+
+
+@pytest.mark.parametrize("is_one_port", [False, True])
+async def test_a_chosen_data_port_is_used_without_a_warning(is_one_port: bool) -> None:
+    own = free_ports(2)
+    chosen = own if is_one_port else own + 1
+    warnings: list[str] = []
+    async with connected(warn=warnings.append) as (first, _):
+        for _ in range(2):  # a restarted worker gets it again
+            peer = GrpcTransport(
+                2, RUN, listen=f"127.0.0.1:{own}", credentials=None, data_port=chosen
+            )
+            first.set_peer(2, await peer.start())
+            rival = GrpcTransport(3, RUN, listen="127.0.0.1:0", credentials=None, data_port=chosen)
+            with pytest.raises(ConfigError, match=f"{chosen}.*--data-port"):
+                await rival.start()
+            await first.send(2, TAG, LARGE).delivered()
+            assert peer.data_address == (None if is_one_port else f"127.0.0.1:{chosen}")
+            await peer.close(0.0)
+    assert not warnings
 
 
 async def test_a_closed_data_port_costs_one_attempt_and_one_warning() -> None:
@@ -131,7 +226,7 @@ async def test_a_closed_data_port_costs_one_attempt_and_one_warning() -> None:
         assert not dialled
         assert second.inbox.untaken_bytes(0) == LARGE.nbytes
     (warning,) = warnings
-    assert f"worker 1 cannot reach the data port of worker 0 ({first.data_address}" in warning
+    assert f"worker 0 cannot reach the data port of worker 1 ({second.data_address}" in warning
 
 
 async def test_a_data_port_that_closes_halfway_loses_no_message() -> None:
@@ -160,10 +255,11 @@ async def test_a_worker_behind_a_forwarded_port_opens_no_other() -> None:
         for worker in range(2)
     ]
     forwarder.target = await ends[0].start()
-    ends[0].set_peer(1, await ends[1].start())
-    await ends[0].send(1, TAG, LARGE).delivered()
-    assert same_bits(await ends[1].recv(0, TAG, PATIENCE_S), LARGE)
-    assert ends[0].data_address is None and ends[0].counters.retries == 0
+    await ends[1].start()
+    ends[1].set_peer(0, advertised)
+    await ends[1].send(0, TAG, LARGE).delivered()
+    assert same_bits(await ends[0].recv(1, TAG, PATIENCE_S), LARGE)
+    assert ends[0].data_address is None
     assert len(warnings) == 1 and advertised in warnings[0]
     await asyncio.gather(*(end.close(0.0) for end in ends), forwarder.close())
 
@@ -199,7 +295,7 @@ async def test_damaged_and_infinite_values_fail_at_both_ends(
 
         await first.send(1, TAG, spoilt, traffic=CONTROL).delivered()  # which may hold any bits
         await fails(1, spoilt, PayloadNotFinite)
-        monkeypatch.setattr("gossamer.cluster.transport.lender.xxh3_64_intdigest", lambda _: 1)
+        monkeypatch.setattr("gossamer.cluster.transport.lane.xxh3_64_intdigest", lambda _: 1)
         await fails(2, LARGE, PayloadCorrupt)
 
 
@@ -217,99 +313,76 @@ def test_every_short_float_is_judged_as_torch_does(dtype: torch.dtype) -> None:
 # ------------------------------------------------------------------------------- the two ends alone
 
 
-@pytest.fixture
-def lender(certs: Path) -> Iterator[Lender]:
-    """Worker 0's, which lends `LARGE` to worker 1."""
-    credentials = Credentials.load(certs, "worker-0")
-    with closing(Lender("127.0.0.1", credentials, Limits(), RateLimiter(None))) as lender:
-        lender.lend(TOKEN, memory_of(LARGE), "worker-1", 0)
-        yield lender
-
-
-def fetched(
-    lender: Lender, credentials: Credentials | None, peer: str = "worker-0", **port: Any
-) -> Reason | None:
-    """Return why `LARGE` cannot be fetched; None if it has arrived."""
-    target = torch.zeros_like(LARGE)
-    over = threading.Event()
-    fetch = Fetch(TOKEN, memory_of(target), torch.float32, over.set)
-    where = replace(DataPort(f"127.0.0.1:{lender.port}", lender.port_id), **port)
+def ends_of(credentials: Credentials | None) -> closing[DataEnds]:
     keepalive_s = PATIENCE_S if credentials else 0.2  # plain text waits in vain for a greeting
-    with closing(Fetcher(credentials, keepalive_s, RateLimiter(None))) as fetcher:
-        fetcher.start(fetch, [ByteRange(where, 0, 0, LARGE.nbytes)], peer)
-        assert over.wait(PATIENCE_S)
-    if fetch.error is None:
-        assert same_bits(target, LARGE)
-    return None if fetch.error is None else fetch.error.reason
+    limits = Limits(keepalive=keepalive_s)
+    return closing(DataEnds(credentials, limits, RateLimiter(None), RateLimiter(None)))
 
 
-def test_only_the_borrower_gets_a_loan(lender: Lender, certs: Path, tmp_path: Path) -> None:
-    borrower = Credentials.load(certs, "worker-1")
+async def pushed(
+    certs: Path, pusher: Credentials | None, peer: str = "worker-0", edition: int = 0, **port: Any
+) -> Reason | str:
+    """Return what becomes of `LARGE`, which worker 0 expects from worker 1."""
+    target = torch.zeros_like(LARGE)
+    outcomes: list[Reason | str] = []
+
+    def taken(progress: Progress) -> None:
+        if progress.is_over:
+            outcomes.append("arrived" if progress.error is None else progress.error.reason)
+
+    with ends_of(Credentials.load(certs, "worker-0")) as there, ends_of(pusher) as here:
+        where = replace(there.open_port("127.0.0.1", "127.0.0.1"), **port)
+        destination = Destination(memory_of(target), torch.float32, edition, taken)
+        there.arrivals.expect(("worker-1", TOKEN), destination)
+        here.pusher().start(
+            TOKEN,
+            memory_of(LARGE),
+            [Cut(0, 0, 0, LARGE.nbytes)],
+            server=Server(address="", tls_name=peer),
+            grant=Grant((where,), 0, 1),
+            share=1.0,
+            report=lambda trouble: outcomes.extend([trouble.reason] if trouble else []),
+        )
+        await until(lambda: outcomes or there.arrivals.early_bytes >= LARGE.nbytes)
+    assert same_bits(target, LARGE) if outcomes == ["arrived"] else not target.any()
+    return outcomes[0] if outcomes else "set aside"
+
+
+async def test_only_its_sender_can_fill_a_payload(certs: Path, tmp_path: Path) -> None:
+    sender = Credentials.load(certs, "worker-1")
     issue(tmp_path, 2)
-    of_another_run = replace(Credentials.load(tmp_path, "worker-1"), ca=borrower.ca)
-    assert fetched(lender, borrower) is None
-    assert fetched(lender, Credentials.load(certs, "worker-2")) is Reason.WITHDRAWN
-    assert fetched(lender, of_another_run) is Reason.UNREACHABLE
-    assert fetched(lender, None) is Reason.UNREACHABLE
-    lender.lend(TOKEN, memory_of(LARGE), "worker-1", 1)  # its certificate has been revoked
-    assert fetched(lender, borrower) is Reason.WITHDRAWN
+    of_another_run = replace(Credentials.load(tmp_path, "worker-1"), ca=sender.ca)
+    assert await pushed(certs, sender) == "arrived"
+    assert await pushed(certs, Credentials.load(certs, "worker-2")) == "set aside"
+    assert await pushed(certs, of_another_run) is Reason.UNREACHABLE
+    assert await pushed(certs, None) is Reason.UNREACHABLE
+    assert await pushed(certs, sender, edition=1) is Reason.IDENTITY  # it has been revoked
 
 
-def test_a_manifest_cannot_start_any_number_of_threads(
-    lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
+async def test_a_grant_cannot_start_any_number_of_threads(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.cluster.transport.fetcher._PORTS_MAX", 0)
-    assert fetched(lender, Credentials.load(certs, "worker-1")) is Reason.UNREACHABLE
+    monkeypatch.setattr("gossamer.cluster.transport.pusher._PORTS_MAX", 0)
+    with pytest.raises(OSError, match="data ports"):
+        await pushed(certs, Credentials.load(certs, "worker-1"))
 
 
-def test_only_the_sender_is_fetched_from(lender: Lender, certs: Path) -> None:
-    borrower = Credentials.load(certs, "worker-1")
-    assert fetched(lender, borrower, "worker-2") is Reason.UNREACHABLE
-    assert fetched(lender, borrower, "worker-0.edition-1") is Reason.UNREACHABLE
-    assert fetched(lender, borrower, port_id=bytes(16)) is Reason.UNREACHABLE
+async def test_only_the_receiver_is_pushed_to(certs: Path) -> None:
+    sender = Credentials.load(certs, "worker-1")
+    assert await pushed(certs, sender, "worker-2") is Reason.UNREACHABLE
+    assert await pushed(certs, sender, "worker-0.edition-1") is Reason.UNREACHABLE
+    assert await pushed(certs, sender, port_id=bytes(16)) is Reason.UNREACHABLE
 
 
-def test_a_block_does_not_count_if_its_loan_ended_while_it_was_read(
-    lender: Lender, certs: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The last one: no later block would tell."""
-    seen = [0]
-
-    def ends_the_loan(block: memoryview) -> int:
-        seen[0] += len(block)
-        if seen[0] == LARGE.nbytes:
-            lender.end(TOKEN)
-        return xxh3_64_intdigest(block)
-
-    monkeypatch.setattr("gossamer.cluster.transport.lender.xxh3_64_intdigest", ends_the_loan)
-    assert fetched(lender, Credentials.load(certs, "worker-1")) is Reason.WITHDRAWN
-
-
-HEADER = Header(RUN, 0, 1, TAG, torch.float32, (10,), PAYLOAD, bytes(16), bytes(16), is_lent=True)
-PORTS = (DataPort("127.0.0.1:1", bytes(16)), DataPort("[::1]:2", bytes(16)))
-MANIFEST = Manifest(TOKEN, PORTS, (3, 5, 2), (0, 1, 0), is_confirmed=True)
-
-
-def test_a_manifest_is_read_whole_or_not_at_all() -> None:
-    frame = pack_manifest(MANIFEST)
-    assert parse_manifest(frame, HEADER) == MANIFEST
-    for damaged in [*(frame[:end] for end in range(len(frame))), frame + b"\0", b"X" + frame[1:]]:
-        with pytest.raises(Refused):
-            parse_manifest(damaged, HEADER)
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"lengths": (3, 5, 3)},
-        {"lengths": (5, 5, 0)},
-        {"ranks": (0, 2, 0)},
-        {"lengths": (), "ranks": ()},
-        {"ports": (PORTS[0], DataPort("127.0.0.1", bytes(16)))},
-        {"ports": (PORTS[0], DataPort("127.0.0.1\0:2", bytes(16)))},
-    ],
-    ids=str,
-)
-def test_a_manifest_that_does_not_fit_its_message_is_refused(change: dict[str, Any]) -> None:
-    with pytest.raises(Refused):
-        parse_manifest(pack_manifest(replace(MANIFEST, **change)), HEADER)
+def test_a_block_is_repeated_only_with_the_bytes_that_it_had() -> None:
+    """The trailer has confirmed these; a rank learns late that their memory is in other use."""
+    memory = bytearray(b"first")
+    blocks = [Piece(Push(TOKEN, len(memory), lambda _: None), 0, memoryview(memory))]
+    for content, arrives in (b"first", b"first"), (b"first", b"first"), (b"other", b""):
+        memory[:] = content
+        near, far = socket.socketpair()
+        lane = Lane(Connection(near, None), ConnectionSearch())
+        lane.send(*blocks, due_at=0.0)
+        blocks = lane.close()
+        with far:
+            assert far.recv(1000)[-5:] == arrives

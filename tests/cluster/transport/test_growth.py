@@ -1,4 +1,4 @@
-"""The search for a path's connections, and the choice of what to lend, on modelled paths."""
+"""The search for a path's connections, and the choice of what to push, on modelled paths."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ import pytest
 
 from gossamer.cluster.transport.growth import (
     CONNECTIONS_MAX,
-    AskWindow,
     ConnectionSearch,
     PathState,
+    SendWindow,
 )
-from gossamer.cluster.transport.lending import Lending, advice_for
-from gossamer.cluster.transport.wire import Advice
+from gossamer.cluster.transport.threshold import PushThreshold
 
 TRIP_S = 0.1
 STEP_S = 0.05
@@ -26,7 +25,7 @@ def search_on(round_trip_s: float = TRIP_S) -> ConnectionSearch:
     return search
 
 
-def fetch(
+def push(
     search: ConnectionSearch,
     seconds: float,
     rate_of: Callable[[int], float],
@@ -50,21 +49,21 @@ def needing(connections: float) -> Callable[[int], float]:
 @pytest.mark.parametrize("needed", [1.5, 3.7, 4.5, 13, 19, 40, 60])
 def test_a_path_gets_the_connections_that_fill_it(needed: float) -> None:
     search = search_on()
-    fetch(search, 7.0, needing(needed))
+    push(search, 7.0, needing(needed))
     assert search.is_settled
     assert needed <= search.count <= min(6 * needed, CONNECTIONS_MAX)
     assert search.state().connection_rate == pytest.approx(LINE / needed)
 
 
 def test_no_path_gets_more_than_the_most() -> None:
-    assert max(fetch(search_on(), 300.0, needing(1000))) == CONNECTIONS_MAX
+    assert max(push(search_on(), 300.0, needing(1000))) == CONNECTIONS_MAX
 
 
 @pytest.mark.parametrize("healthy_s", [0.0, 10.0])
 def test_connections_that_lower_the_rate_are_given_up(healthy_s: float) -> None:
     search = search_on()
-    fetch(search, healthy_s, needing(CONNECTIONS_MAX))
-    fetch(search, 10.0, lambda count: LINE / 4 if count > 32 else needing(32)(count))
+    push(search, healthy_s, needing(CONNECTIONS_MAX))
+    push(search, 10.0, lambda count: LINE / 4 if count > 32 else needing(32)(count))
     assert search.count == 32
 
 
@@ -72,52 +71,52 @@ def test_a_rate_that_the_processor_limits_adds_no_connections_when_it_falls() ->
     search = search_on()
     counts = []
     for limit in 10 * [LINE, 0.6 * LINE, 0.35 * LINE]:
-        counts += fetch(search, 5.0, lambda count, most=limit: min(count * LINE / 4, most))
+        counts += push(search, 5.0, lambda count, most=limit: min(count * LINE / 4, most))
     assert max(counts) <= 16
 
 
 def test_a_short_line_keeps_one_connection_even_if_it_seemed_long_at_first() -> None:
     search = search_on()
-    assert fetch(search, 1.5, needing(8))[-1] > 1
+    assert push(search, 1.5, needing(8))[-1] > 1
     search.note_round_trip(0.001)
-    assert set(fetch(search, 60.0, needing(8))) == {1}
+    assert set(push(search, 60.0, needing(8))) == {1}
     assert search.state().bytes_under_way == 0
 
 
 @pytest.mark.parametrize("rate", [250e3, LINE])
 def test_a_line_that_one_connection_fills_is_tried_ever_more_rarely(rate: float) -> None:
-    counts = fetch(search_on(), 600.0, lambda _: rate)
+    counts = push(search_on(), 600.0, lambda _: rate)
     assert counts[-1] == 1 and max(counts) == 4
     assert counts.count(4) < 0.03 * len(counts)
 
 
 def test_what_is_taken_from_other_paths_is_no_gain() -> None:
-    counts = fetch(search_on(), 100.0, lambda count: LINE * count / (count + 8), shared_line=LINE)
+    counts = push(search_on(), 100.0, lambda count: LINE * count / (count + 8), shared_line=LINE)
     assert counts[-1] == 1 and max(counts) == 4
 
 
 def test_a_path_that_gets_worse_gets_more_and_one_that_heals_fewer() -> None:
     search = search_on()
-    fetch(search, 5.0, needing(3))
-    fetch(search, 6.0, needing(25))
+    push(search, 5.0, needing(3))
+    push(search, 6.0, needing(25))
     assert search.count >= 25
-    fetch(search, 600.0, needing(1))
+    push(search, 600.0, needing(1))
     assert search.count == 1
 
 
 def test_slow_start_after_a_pause_is_not_taken_for_the_rate() -> None:
     search = search_on()
-    fetch(search, 5.0, needing(3))
+    push(search, 5.0, needing(3))
     before = search.state()
     for _ in range(10):
         search.note_pause(120.0)
-        fetch(search, 5 * TRIP_S, lambda _: LINE / 20)
+        push(search, 5 * TRIP_S, lambda _: LINE / 20)
         assert search.state() == before
 
 
-def test_a_connection_asks_ahead_in_proportion_to_its_rate() -> None:
+def test_a_connection_sends_ahead_in_proportion_to_its_rate() -> None:
     for rate, block_bytes in [(1e5, 1 << 19), (1e6, 1 << 15), (1e8, 1 << 19)]:
-        window = AskWindow()
+        window = SendWindow()
         for _ in range(2000):
             window.note_moved(block_bytes, block_bytes / rate, 0.4)
         assert window.num_bytes == pytest.approx(0.4 * rate, rel=1e-3)
@@ -125,26 +124,27 @@ def test_a_connection_asks_ahead_in_proportion_to_its_rate() -> None:
 
 def test_a_thin_line_gets_chunks_until_it_is_measured_again() -> None:
     thin = PathState(1, True, TRIP_S, 250e3, 250e3)
-    assert advice_for(thin, line_rate=LINE) is Advice.AS_USUAL  # it only shares its line
-    lending = Lending()
-    lending.note_round_trip(TRIP_S)
-    lending.note_advice(advice_for(thin, line_rate=250e3), now=0.0)
-    lending.note_chunks(5.0, now=5.0)
-    assert lending.factor(5.0) > 1
-    assert lending.factor(3600.0) == 1
+    threshold = PushThreshold()
+    threshold.note_round_trip(TRIP_S)
+    threshold.note_path(thin, link_rate=LINE, now=0.0)
+    assert threshold.factor(0.0) == 1  # it only shares its link
+    threshold.note_path(thin, link_rate=250e3, now=0.0)
+    threshold.note_chunks(5.0, now=5.0)
+    assert threshold.factor(5.0) > 1
+    assert threshold.factor(3600.0) == 1
 
 
 @pytest.mark.parametrize(
     ("round_trip_s", "seconds", "is_tried"),
     [(0.1, 3.0, True), (0.3, 3.0, False), (0.001, 3.0, False)],
 )
-def test_small_payloads_are_lent_once_they_are_slow_on_a_long_path(
+def test_small_payloads_are_pushed_once_they_are_slow_on_a_long_path(
     round_trip_s: float, seconds: float, is_tried: bool
 ) -> None:
-    lending = Lending()
-    lending.note_round_trip(round_trip_s)
-    lending.note_chunks(seconds, now=0.0)
-    lending.note_advice(advice_for(PathState(1, False, TRIP_S, None, None), 0.0), now=1.0)
-    assert (lending.factor(1.0) < 1) == is_tried
-    lending.note_advice(advice_for(PathState(8, True, TRIP_S, 1e6, 1e5), 1e6), now=2.0)
-    assert lending.factor(3600.0) < 1
+    threshold = PushThreshold()
+    threshold.note_round_trip(round_trip_s)
+    threshold.note_chunks(seconds, now=0.0)
+    threshold.note_path(PathState(1, False, TRIP_S, None, None), 0.0, now=1.0)
+    assert (threshold.factor(1.0) < 1) == is_tried
+    threshold.note_path(PathState(8, True, TRIP_S, 1e6, 1e5), 1e6, now=2.0)
+    assert threshold.factor(3600.0) < 1

@@ -56,7 +56,7 @@ async def test_letters_do_not_queue_up_at_a_receiver_that_is_behind(
     async with connected(Limits(keepalive=600.0), grace_s=0.0) as (here, there):
         for step in range(1, 21):
             here.post(1, "a", torch.ones(1), step=step, traffic=CONTROL)
-            while not all(sending.is_written for sending in here.letters._sendings):
+            while not all(sending.is_written for sending in here.letter_outbox._sendings):
                 await asyncio.sleep(0.001)
         has_time.set()
         while (await taken(there, 0)).step < 20:  # the newest is not lost by waiting
@@ -72,7 +72,7 @@ async def test_where_nobody_listens_one_letter_waits() -> None:
             here.post(1, "b", torch.ones(1), step=step, traffic=CONTROL)
             await asyncio.sleep(0)
         await asyncio.sleep(0.05)
-        assert len(here.letters._sendings) <= 2
+        assert len(here.letter_outbox._sendings) <= 2
 
 
 async def test_a_new_life_counts_from_the_beginning_before_anybody_tells_of_it() -> None:
@@ -98,10 +98,10 @@ async def test_who_takes_part_anew_in_the_same_process_counts_from_the_beginning
         here.post(1, "a", torch.ones(1), step=7)
         await taken(there, 0)
         here.post(1, "a", torch.ones(1), step=8, part=1)
-        while not there.mailbox.untaken_bytes(0):
+        while not there.letter_inbox.untaken_bytes(0):
             await asyncio.sleep(0.01)
-        there.mailbox.begin()
-        assert there.mailbox.untaken_bytes(0) == 0
+        there.letter_inbox.begin()
+        assert there.letter_inbox.untaken_bytes(0) == 0
         here.post(1, "a", torch.ones(1), step=3)
         assert (await taken(there, 0)).step == 3
         there.peer_lost(0)
@@ -118,7 +118,7 @@ async def test_what_lies_untaken_is_bounded() -> None:
             here.post(1, "a", torch.ones(2500), step=1, part=part)
         while there.counters.taken_in + there.counters.refused.get("crowded", 0) < 20:
             await asyncio.sleep(0.01)
-        assert there.mailbox.untaken_bytes(0) <= 50_000
+        assert there.letter_inbox.untaken_bytes(0) <= 50_000
         assert there.counters.taken_in >= 4
         arrived = [part for part in range(20) if there.poll(0, "a", part) is not None]
         assert len(arrived) == there.counters.taken_in

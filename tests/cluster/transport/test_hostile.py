@@ -26,7 +26,8 @@ from gossamer.cluster.net.channels import open_channel
 from gossamer.cluster.transport import wire
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WAITS, WITHDRAW
+from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW
+from gossamer.cluster.transport.stream import WAITS
 from gossamer.cluster.transport.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag

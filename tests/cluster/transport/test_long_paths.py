@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from gossamer.cluster.net.sockets import dial_tcp
-from gossamer.cluster.transport import fetcher
+from gossamer.cluster.transport import pool, pusher
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import ConnectionSearch, PathState
 from gossamer.cluster.transport.limits import Limits
@@ -71,7 +71,7 @@ class Wire(CuttableLink):
 
 @dataclass
 class Path:
-    """The wires from worker 0's data port; each dial takes the next, or is refused."""
+    """The wires to worker 1's data port; each dial takes the next, or is refused."""
 
     wires: list[Wire]
     unused: list[Wire] = field(default_factory=list)
@@ -106,7 +106,7 @@ async def path_of(num_wires: int, **limits: Any) -> AsyncIterator[tuple[Any, ...
 
 @pytest.fixture(autouse=True)
 def found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetcher, "ConnectionSearch", Found)
+    monkeypatch.setattr(pusher, "ConnectionSearch", Found)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -131,7 +131,7 @@ async def test_a_slow_connection_gets_a_small_share() -> None:
         await stalled(first, path)
         for wire in path.wires[1:]:
             wire.allowed = float("inf")
-        await until(lambda: second.counters.bytes_received > 0.9 * PAYLOAD.nbytes)
+        await until(lambda: sum(wire.passed for wire in path.wires) > 0.9 * PAYLOAD.nbytes)
         path.allow(float("inf"))
         assert await arrives(second)
 
@@ -151,7 +151,7 @@ async def test_broken_connections_cost_only_what_was_on_them(broken: int) -> Non
 async def test_refused_connections_fail_nothing_while_one_works(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fetcher, "_REPLACE_S", PATIENCE_S)
+    monkeypatch.setattr(pool, "_REPLACE_S", PATIENCE_S)
     async with path_of(1) as (first, second, path):
         first.send(1, TAG, PAYLOAD)
         assert await arrives(second)
@@ -170,13 +170,17 @@ async def test_control_messages_pass_payload_that_stands_still() -> None:
 async def test_a_path_is_remembered_when_its_connections_have_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(pool, "_REPLACE_S", 0.0)
     async with path_of(2 * COUNT) as (first, second, path):
         first.send(1, TAG, PAYLOAD)
         assert await arrives(second)
-        monkeypatch.setattr(fetcher, "ConnectionSearch", ConnectionSearch)
-        (pool,) = second.data_ends.fetcher()._pools.values()
-        pool.close()  # as after a long pause
-        await until(lambda: not pool.is_open)
+        monkeypatch.setattr(pusher, "ConnectionSearch", ConnectionSearch)
+        await until(lambda: len(first.data_ends.connections("worker-1")) == COUNT)
+        (only,) = first.data_ends.pusher()._uplink.pools
+        await until(lambda: only.busy_window_bytes is None)  # or it would replace them at once
+        for wire in path.wires[:COUNT]:
+            wire.reset()
+        await until(lambda: not first.data_ends.connections("worker-1"))
         unused = len(path.unused)
         first.send(1, TAG._replace(step=2), PAYLOAD)
         assert await arrives(second, TAG._replace(step=2))
@@ -184,7 +188,7 @@ async def test_a_path_is_remembered_when_its_connections_have_closed(
 
 
 async def test_the_connections_of_a_process_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetcher, "_FURTHER_MAX", 1)
+    monkeypatch.setattr(pusher, "_FURTHER_MAX", 1)
     async with path_of(COUNT) as (first, second, path):
         first.send(1, TAG, PAYLOAD)
         assert await arrives(second)
@@ -208,7 +212,7 @@ async def test_a_long_path_without_tcp_of_its_own_is_tried_with_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The real search, on a forwarder that delays. A slow machine only makes the path longer."""
-    monkeypatch.setattr(fetcher, "ConnectionSearch", ConnectionSearch)
+    monkeypatch.setattr(pusher, "ConnectionSearch", ConnectionSearch)
     line = Delaying("")
     await line.open()
 

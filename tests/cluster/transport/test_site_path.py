@@ -22,14 +22,15 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport import ranks
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.cluster.transport.fetcher import _Pool
 from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.pusher import Pusher
 from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.tags import Tag
-from gossamer.errors import CommError, LinkFailed, PayloadNotFinite, RunFailed
+from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite, RunFailed
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
 from gossamer.testing.harness import numbers, same_bits
 from harnesses.shard_groups import shard_groups, sharded
+from harnesses.transports import free_ports
 
 PATIENCE_S = 30.0
 TAG = Tag("mix1", 0)
@@ -52,7 +53,9 @@ class Worker:
 
     def holds_no_transfer(self) -> bool:
         states = [s for g in self.groups for s in g.kept.values() if isinstance(s, ranks.Rank)]
-        return not any(s.fetches or (s.ends.port and s.ends.lender._loans) for s in states)
+        pools = [pool for state in states for pool in state.ends.pusher()._uplink.pools]
+        is_idle = all(pool.busy_window_bytes is None for pool in pools)
+        return is_idle and not any(len(state.ends.arrivals) for state in states)
 
 
 @asynccontextmanager
@@ -109,7 +112,7 @@ def certs(tmp_path: Path) -> Path:
 async def test_payloads_go_from_rank_to_rank_between_sites_of_any_size(
     certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr("gossamer.cluster.transport.sender.chunk_of")
+    monkeypatch.delattr("gossamer.cluster.transport.chunked.chunk_of")
     monkeypatch.setattr("gossamer.cluster.transport.copier.gathered", pytest.fail)
     async with workers(3, 3, 2, 1, certs=certs) as everybody:
         for sender in everybody:
@@ -154,25 +157,24 @@ async def test_a_cancelled_payload_may_be_overwritten_before_the_ranks_know(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nor does the withdrawal get through: only the missing confirmation protects the receiver."""
-    may_fetch = threading.Event()
-    use_connection = _Pool._use_connection
+    may_push = threading.Event()
+    connect = Pusher._connect
 
-    def late(*args: Any) -> None:
-        assert may_fetch.wait(PATIENCE_S)
-        use_connection(*args)
+    def late(*args: Any) -> Any:
+        assert may_push.wait(PATIENCE_S)
+        return connect(*args)
 
     async with workers(2, 1) as (here, there):
-        monkeypatch.setattr(_Pool, "_use_connection", late)
+        monkeypatch.setattr(Pusher, "_connect", late)
         payload = here.vector()
         transfer = here.transport.send(1, TAG, payload)
-        await until(lambda: any(e.arrival for e in there.transport.inbox._incoming.values()))
-        assert transfer._loan is not None
-        transfer._loan.end = lambda: None
+        await until(lambda: transfer._writer._departure)
+        transfer._writer._departure = None  # so the ranks are not told
         monkeypatch.setattr(transfer._task, "cancel", lambda: None)
         monkeypatch.setattr(transfer, "_ask_withdrawal", lambda: asyncio.sleep(0, False))
         transfer.cancel()
         payload.zero_()
-        may_fetch.set()
+        may_push.set()
         await until(lambda: there.transport.counters.bytes_received > VALUES.nbytes)
         await asyncio.sleep(0.1)
         assert there.transport.counters.taken_in == 0
@@ -190,14 +192,15 @@ async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
         elif lack == "an address":
             monkeypatch.setattr(ranks, "network_id", lambda: "another machine")
         else:
-            monkeypatch.setattr(_Pool, "_use_connection", refuse)
+            monkeypatch.setattr(Pusher, "_connect", refuse)
         for step in range(2):
             tag = TAG._replace(step=step)
-            assert same_bits(await passed(single, site, VALUES, tag), VALUES)
             assert same_bits(await passed(site, single, site.vector(), tag), VALUES)
+            assert same_bits(await passed(single, site, VALUES, tag), VALUES)
         (warning,) = site.warnings
         cause = {"a port": "firewall", "a certificate": "ca.pem", "an address": "several machines"}
         assert cause[lack] in warning and "site's rank 0" in warning
+        assert [cause[lack] in each for each in single.warnings] == [True]
         assert site.transport.counters.retries == single.transport.counters.retries == 1
 
 
@@ -214,7 +217,7 @@ async def test_a_rank_on_another_machine_listens_where_its_peers_are(
     monkeypatch.setattr(ranks, "network_id", lambda: "another machine")
     monkeypatch.setattr(ranks, "own_host_towards", own_host)
     async with workers(2, 1, certs=certs, listen="0.0.0.0:0") as (site, single):
-        assert same_bits(await passed(site, single, site.vector()), VALUES)
+        assert same_bits(gathered(await passed(single, site, VALUES)), VALUES)
         assert asked == ["127.0.0.1"] and not site.warnings
 
 
@@ -274,6 +277,52 @@ async def test_long_work_of_the_ranks_is_no_stalled_transfer() -> None:
         assert same_bits(gathered(await received), values)
 
 
+async def test_long_work_of_the_sending_ranks_is_no_stalled_transfer() -> None:
+    limits = Limits(keepalive=0.5, chunked_max=10_000)
+    async with workers(2, 1, limits=limits) as (site, single):
+        payload = site.vector()
+        with site.groups[0]._lock:  # as during a call
+            received = asyncio.create_task(passed(site, single, payload))
+            await asyncio.sleep(5 * limits.keepalive)
+        assert same_bits(await received, VALUES)
+
+
+async def test_a_message_takes_one_call_at_each_site() -> None:
+    async with workers(3, 3) as (here, there):
+        payload = here.vector()
+        await passed(here, there, payload)
+        groups = here.groups[0], there.groups[0]
+        before = [group.num_calls + group.num_posts for group in groups]
+        for step in range(1, 6):
+            await passed(here, there, payload, TAG._replace(step=step))
+        assert [group.num_calls + group.num_posts - 5 for group in groups] == before
+
+
+async def test_on_a_long_path_the_ranks_push_a_part_early_and_the_rest_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(SitePath, "bytes_before_go", lambda *_: VALUES.nbytes // 2)
+    limits = Limits(keepalive=PATIENCE_S, chunked_max=10_000, untaken_max=1)
+    async with workers(3, 2, limits=limits) as (here, there):
+        await here.transport.send(1, TAG, here.vector()).delivered()
+        held = TAG._replace(segment=1)
+        here.transport.send(1, held, here.vector())
+        await until(lambda: there.transport.data_ends.arrivals.early_bytes)
+        assert same_bits(gathered(await there.transport.recv(0, held, PATIENCE_S)), VALUES)
+
+
+async def test_the_ranks_of_a_machine_take_the_ports_after_a_chosen_one() -> None:
+    first = free_ports(3)
+    async with workers(3, data_port=first) as (site,), workers(1, 1) as (_, single):
+        single.transport.set_peer(0, site.transport._data_path.address)
+        assert same_bits(gathered(await passed(single, site, VALUES)), VALUES)
+        addresses = [port.address for port in single.transport.routes[0].grant.ports]
+        assert addresses == [f"127.0.0.1:{first + rank}" for rank in range(3)]
+    with pytest.raises(ConfigError, match=f"{first + 1}.*rank 1"):
+        async with workers(2, data_port=first, listen=f"127.0.0.1:{first + 1}"):
+            pass
+
+
 async def test_a_rank_that_has_left_ends_the_worker() -> None:
     async with workers(2, 1) as (site, _):
         payload = site.vector()
@@ -284,23 +333,27 @@ async def test_a_rank_that_has_left_ends_the_worker() -> None:
             await site.copier.watch()
 
 
-async def test_a_site_measures_how_long_its_ranks_fetched_and_not_when_it_learnt_so(
+async def test_a_site_measures_how_long_its_ranks_received_and_not_when_it_learnt_so(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    update = SitePath._update
-    all_fetched_s: list[float] = []
+    note, hear = SitePath._note_taken, SitePath._hear
+    heard_s: list[float] = []
 
-    def late(self: SitePath, number: int, parts: list[dict[str, Any]]) -> None:
-        if all(part and part["is_over"] for part in parts):
-            all_fetched_s.append(time.monotonic())
+    def heard(self: SitePath, rank: int, notice: Any) -> None:
+        heard_s.append(time.monotonic())
+        hear(self, rank, notice)
+
+    def late(self: SitePath, site: Any, rank: int, part: Any, at: float) -> None:
+        if part.is_over and site.busy == {rank}:
             time.sleep(time.monotonic() - began_s)
-            update(self, number, parts)
+        note(self, site, rank, part, at)
 
-    monkeypatch.setattr(SitePath, "_update", late)
+    monkeypatch.setattr(SitePath, "_hear", heard)
+    monkeypatch.setattr(SitePath, "_note_taken", late)
     async with workers(2, 3) as (sender, receiver):
         payload = sender.vector()
         began_s = time.monotonic()
         await passed(sender, receiver, payload)
         achieved = receiver.transport.routes[0].achieved
         assert achieved.num_bytes == VALUES.nbytes
-        assert 0 < achieved.seconds <= all_fetched_s[0] - began_s
+        assert 0 < achieved.seconds <= max(heard_s) - began_s

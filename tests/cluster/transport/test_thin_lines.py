@@ -109,8 +109,12 @@ async def test_messages_and_letters_behind_a_long_payload_arrive_on_the_same_con
         assert max(line.connections for line in lines) <= 2  # for payload, and for control
 
 
-async def test_a_lent_payload_shows_progress_within_a_block() -> None:
-    """Its only block takes two keepalives."""
+async def test_a_pushed_payload_shows_progress_within_a_block(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its only block takes two keepalives. A busy machine must not make the path a long one."""
+    monkeypatch.setattr("gossamer.cluster.transport.pusher._FURTHER_MAX", 0)
+    monkeypatch.setattr("gossamer.cluster.transport.pool._BLOCKS_OF_WINDOW", 1)
     payload = numbers(125_000)
     line = ThinLine("")
     await line.open()

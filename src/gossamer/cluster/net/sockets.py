@@ -1,4 +1,4 @@
-"""Blocking TCP connections for threads, with TLS by the run's certificates."""
+"""TCP connections for threads, with TLS by the run's certificates."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
 _PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
 _PROBE_MAX_S = 600
+_RECORD_BYTES = 1 << 14  # of TLS, which would keep the rest of one where no poll sees it
+_NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 Dial = Callable[[str, float], socket.socket]
 """Opens a connection to HOST:PORT within so many seconds. Raises `OSError`."""
@@ -137,6 +139,35 @@ class Connection:
         while rest:
             rest = rest[self.read_some(rest) :]
         return bytes(memory)
+
+    def write_ready(self, parts: list[memoryview]) -> list[memoryview]:
+        """With the timeout 0, write as much as is taken; return the rest, which has to be next."""
+        rest = [part for part in parts if part]
+        with contextlib.suppress(*_NOT_READY):
+            while rest:
+                if isinstance(self._socket, ssl.SSLSocket):
+                    count = self._socket.send(rest[0])
+                else:
+                    count = self._socket.sendmsg(rest)
+                while rest and count >= len(rest[0]):
+                    count -= len(rest.pop(0))
+                if count:
+                    rest[0] = rest[0][count:]
+        return rest
+
+    def read_ready(self) -> bytes:
+        """With the timeout 0, return some of the bytes that have come, if there are any."""
+        try:
+            data = self._socket.recv(_RECORD_BYTES)
+        except _NOT_READY:
+            return b""
+        if not data:
+            raise ConnectionError("the other end has closed the connection")
+        return data
+
+    def fileno(self) -> int:
+        """Return the descriptor to poll."""
+        return self._socket.fileno()
 
     def usage(self) -> TcpUsage | None:
         """Return what the kernel has counted, in any thread; None if it does not tell."""

@@ -19,7 +19,7 @@ class TcpWatch:
     """Collects evidence from its creation on.
 
     Args:
-        read: returns the usage of the open connections, also of idle ones to other sites.
+        read: returns the usage of the open connections.
     """
 
     def __init__(self, read: Callable[[], Usages]) -> None:

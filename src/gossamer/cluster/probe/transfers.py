@@ -4,7 +4,7 @@
    it receives for a while after that: the rate. Endless streams in both directions would show how
    they divide a relay or a processor, which in a run each has to itself once the other has ended.
 2. On a long path both pause, as for a round's training, and then send for a few seconds. What that
-   takes beyond latency and rate is the startup: the request's round trip, and TCP's slow start.
+   takes beyond latency and rate is the startup: mostly TCP's slow start.
    They send at the same time, as in a run, unless they would share a relay's link.
 """
 
@@ -32,7 +32,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import PayloadCorrupt
 
-LIMITS = Limits(chunked_max=1)  # a receiver may advise a multiple of it
+LIMITS = Limits(chunked_max=1)  # a slow link multiplies it
 """For the probe's transport: also on a slow link its payloads go the way of a run's large ones."""
 
 LONGEST_S = 360.0  # of one measurement
@@ -111,7 +111,7 @@ class _Measurement:
         await _together(following, self._send("stream", first.rate, until=following.done))
         if own < self._peer:
             await _together(self._time_arrivals(), self._take("stream"))
-        (rate, connections, connection_rate, is_settled), tcp = following.result()
+        rate, path, tcp = following.result()
         if not rate > 0:
             raise PayloadCorrupt(f"worker {self._peer} has measured no rate")
         startup_s = 0.0
@@ -124,9 +124,9 @@ class _Measurement:
             rate=rate,
             startup_s=startup_s,
             path=kind,
-            connections=round(connections) or None,
-            connection_rate=connection_rate or None,
-            is_settled=bool(is_settled),
+            connections=None if path is None else path.connections,
+            connection_rate=None if path is None else path.connection_rate,
+            is_settled=path is None or path.is_settled,
             tcp=tcp,
             lateness_s=fmean(self._late_s or [0.0]),
         )
@@ -134,10 +134,8 @@ class _Measurement:
     # ------------------------------------------------------------------------------------ receiving
 
     async def _time_arrivals(self) -> None:
-        """Wait until the connections from the peer have settled, and tell it the rate from then."""
-        path = await self._settled_path()
-        await asyncio.sleep(max(_WARM_TRIPS * self._trip_s, self._seconds / 4))
-        self._tell("steady")
+        """Wait until the peer's connections have settled, and tell it the rate from then."""
+        await self._hear("steady", 0, LONGEST_S)
         achieved = self._route.achieved
         bytes_before = achieved.num_bytes
         before_s = achieved.seconds
@@ -145,13 +143,27 @@ class _Measurement:
         while achieved.num_bytes - bytes_before < 2 * FIRST_BYTES or achieved.seconds == before_s:
             await asyncio.sleep(_LOOK_S)
         rate = (achieved.num_bytes - bytes_before) / (achieved.seconds - before_s)
-        if path is None:
-            self._tell("rate", rate, 0, 0, True)
-        else:
-            self._tell("rate", rate, path.connections, path.connection_rate or 0, path.is_settled)
+        self._tell("rate", rate)
+
+    async def _take(self, kind: str) -> None:
+        """Receive and drop the peer's payloads, up to the single byte that marks their end."""
+        part = 0
+        while (await self._transport.recv(self._peer, self._tag(kind, part), ANSWER_S)).numel() > 1:
+            part += 1
+
+    # -------------------------------------------------------------------------------------- sending
+
+    async def _follow_departures(self) -> tuple[float, PathState | None, TcpEvidence | None]:
+        """Return the rate that the peer has measured, the connections, and the kernel's counts."""
+        path = await self._settled_path()
+        await asyncio.sleep(max(_WARM_TRIPS * self._trip_s, self._seconds / 4))
+        self._tell("steady")
+        self._tcp.begin_steady()
+        (rate,) = await self._hear("rate", 1, LONGEST_S)
+        return rate, path, self._tcp.evidence()
 
     async def _settled_path(self) -> PathState | None:
-        """Return the state of the connections from the peer when they have settled, or too late."""
+        """Return the state of the connections to the peer when they have settled, or too late."""
         until_s = self._now() + max(_SETTLE_TRIPS * self._trip_s, _SETTLE_LEAST_S)
 
         async def when(*, is_settled: bool) -> PathState | None:
@@ -171,23 +183,9 @@ class _Measurement:
         return second if second is not None and second.is_settled else first
 
     def _path(self) -> PathState | None:
-        """Return the state of the connections from the peer; None if payloads come in chunks."""
-        path = self._transport.data_ends.path(self._route.server.tls_name)
+        """Return the state of the connections to the peer; None if payloads go in chunks."""
+        path = self._transport.data_ends.path(self._route.name)
         return None if path is None or math.isinf(path.round_trip_s) else path
-
-    async def _take(self, kind: str) -> None:
-        """Receive and drop the peer's payloads, up to the single byte that marks their end."""
-        part = 0
-        while (await self._transport.recv(self._peer, self._tag(kind, part), ANSWER_S)).numel() > 1:
-            part += 1
-
-    # -------------------------------------------------------------------------------------- sending
-
-    async def _follow_departures(self) -> tuple[list[float], TcpEvidence | None]:
-        """Return what the peer has measured of this site's payloads, and the kernel meanwhile."""
-        await self._hear("steady", 0, LONGEST_S)
-        self._tcp.begin_steady()
-        return await self._hear("rate", 4, LONGEST_S), self._tcp.evidence()
 
     async def _watch(self) -> None:
         """Read the kernel's counts, and note how late this process is woken; until cancelled."""
@@ -198,8 +196,7 @@ class _Measurement:
             self._late_s.append(max(self._now() - due_s, 0.0))
 
     def _usages(self) -> Usages:
-        ends = self._transport.data_ends
-        connections = [] if ends.port is None else ends.lender.connections()
+        connections = self._transport.data_ends.connections(self._route.name)
         return {each: usage for each in connections if (usage := each.usage()) is not None}
 
     async def _burst(self, kind: str, rate: float, *, takes_turns: bool) -> float:

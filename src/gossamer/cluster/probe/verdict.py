@@ -47,7 +47,7 @@ _ADVICE = {
         "net.ipv4.tcp_congestion_control=bbr, which does not. Or find the link that loses them."
     ),
     "chunks": (
-        "one connection: the receiver cannot reach the sender's data port, so no more were tried. "
+        "one connection: the sender cannot reach the receiver's data port, so no more were tried. "
         "Let the sites connect to any port of each other."
     ),
     "unsettled": "still growing: a run may be faster than this. Probe again on a quiet link.",

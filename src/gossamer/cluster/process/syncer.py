@@ -146,7 +146,7 @@ class SyncerProcess(Process):
 
     def _works_without_coordinator(self) -> bool:
         """Return whether letters still arrive. If none do, the workers may have ended."""
-        quiet_s = time.monotonic() - self._transport.mailbox.arrived_at_s
+        quiet_s = time.monotonic() - self._transport.letter_inbox.arrived_at_s
         return super()._works_without_coordinator() and quiet_s < client.AWAY_PATIENCE_S
 
     async def _report(self) -> None:

@@ -48,6 +48,11 @@ class Target(NamedTuple):
     port: MemberPort
     server: Server
 
+    @property
+    def is_behind_server(self) -> bool:
+        """Return whether it is the data port of a member that has been given one port only."""
+        return bool(self.port.port_id) and self.port.address == self.server.address
+
     @classmethod
     def of_server(cls, server: Server) -> Target:
         """Return the port of a member's gRPC server."""
@@ -205,6 +210,8 @@ class Dialer:
 
     async def _shake_hands(self, target: Target) -> None:
         """Check that the port's owner answers: a private address may be somebody else's here."""
+        if target.is_behind_server:
+            raise NoPath(f"{target.port.address} is its only port")
         host, port = split_address(target.port.address)
         try:
             async with asyncio.timeout(_NEAR_KEEPALIVES * self._settings.keepalive_s):

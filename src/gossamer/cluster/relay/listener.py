@@ -59,9 +59,9 @@ class PortListener:
             self._offered.append(port)
             self._update_streams()
 
-    def forward(self, port: MemberPort) -> None:
+    def forward(self, port: MemberPort, local: str) -> None:
         """Let tunnels to this process's server lead to a port of another rank of its site."""
-        self._local.setdefault(port, port.address)
+        self._local.setdefault(port, local)
 
     def channel(self, relay: Server) -> aio.Channel:
         """Return the connection to a relay that carries no payload."""

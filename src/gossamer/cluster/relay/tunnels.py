@@ -81,9 +81,9 @@ class Tunnels:
         """Let peers reach a port of this process, which it dials itself at `local`. Thread-safe."""
         self._soon(self._listener.offer, self._own(address, port_id), local)
 
-    def forward(self, address: str, port_id: bytes) -> None:
+    def forward(self, address: str, local: str, port_id: bytes) -> None:
         """Let peers reach the data port of another rank through this process's server."""
-        self._listener.forward(self._own(address, port_id))
+        self._listener.forward(self._own(address, port_id), local)
 
     def kind_of(self, owner: str) -> PathKind:
         """Return the worse of the paths to a member's server and data port. Thread-safe."""
@@ -212,12 +212,13 @@ class Tunnels:
         self._kinds.setdefault(port.owner, {})[bool(port.port_id)] = (
             "direct" if path == DIRECT else kind
         )
+        is_closed = bool(port.port_id) and not target.is_behind_server
         if path.kind == "relay" and path.relay is not None:
             self._say_once(
                 f"{_spoken(port.owner)} is reached through the relay at {path.relay.address}, as "
                 f"neither side can dial the other"
             )
-        elif path.kind == "server" and port.port_id and self.settings.proxy is None:
+        elif path.kind == "server" and is_closed and self.settings.proxy is None:
             self._say_once(
                 "data ports of peers cannot be dialled. Large payloads go in tunnels to the port "
                 "that a site's rank 0 listens at, which takes more CPU time; on links above "

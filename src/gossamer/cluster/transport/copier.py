@@ -79,7 +79,7 @@ class Copier:
         """Return a message's payload in host memory, or a `Copy` that will put it there.
 
         A payload that is sent to several peers at once is copied once. The copy of a sharded one
-        gathers it, and is only made if the ranks do not lend it themselves.
+        gathers it, and is only made if the ranks do not push it themselves.
         """
         payload = message.payload
         if payload.numel() < LONG_PAYLOAD and not isinstance(payload, ShardedTensor):

@@ -1,9 +1,9 @@
-"""The data path as a message's stream sees it: a large payload is lent, and then fetched.
+"""The data path as the event loop sees it: payloads that depart, and payloads that arrive.
 
-gRPC's Python layer copies each byte several times, in the event loop. So the stream of a large
-payload carries only a manifest (`pieces`), and the bytes go from memory to memory in threads, over
-a second port (`lender`, `fetcher`). Where that port cannot be reached, even by a tunnel, the
-message is sent again in chunks, and so are the next ones to that peer.
+gRPC's Python layer copies each byte several times, in the event loop. So the bytes of a large
+payload go from memory to memory in threads, to a second port of the receiver. Where that port
+cannot be reached, even by a tunnel, the message is sent again in chunks, and so are the next ones
+to that peer.
 """
 
 from __future__ import annotations
@@ -14,78 +14,75 @@ import logging
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.net.addresses import is_loopback, reachable, split_address
-from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
-from gossamer.cluster.transport.fetcher import Fetch
-from gossamer.cluster.transport.growth import PathState
-from gossamer.cluster.transport.lending import advice_for
-from gossamer.cluster.transport.pieces import DataPort, Manifest
+from gossamer.cluster.net.addresses import reachable, split_address
+from gossamer.cluster.transport.arrivals import Destination, Progress
+from gossamer.cluster.transport.blocks import ROOM_BYTES, DataPort, Grant, Manifest
+from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of
+from gossamer.cluster.transport.lane import OnPushed
+from gossamer.cluster.transport.pusher import Cut, cuts_of
 from gossamer.cluster.transport.route import Route
-from gossamer.cluster.transport.wire import ID_BYTES, Advice, Header, Reason, Refused, new_payload
+from gossamer.cluster.transport.stream import Waiting
+from gossamer.cluster.transport.wire import (
+    EAGER_BYTES,
+    ID_BYTES,
+    Header,
+    Reason,
+    Refused,
+    new_payload,
+)
 from gossamer.sharding import Placement
 
 _log = logging.getLogger(__name__)
 
-_RETRY_S = 600.0  # after which a data port that was out of reach is offered again
+_RETRY_S = 600.0  # after which a data port that was out of reach is tried again
+_FURTHER_MAX = 512  # connections beyond the first of each peer, which the peers share evenly
+_AHEAD_SHARE = 0.25  # of the bytes under way: two round trips, after which the "go" has come
 
-Waiting = tuple[float, Callable[[], Awaitable[None]]]
-"""A period, and what to call after each one of a long wait, to show the peer a sign of life."""
 
-
-@dataclass(eq=False)
-class Loan:
-    """A payload that its receiver may fetch.
+@dataclass(frozen=True)
+class Departure:
+    """A payload that is being pushed, by one process or by the ranks of a site.
 
     Args:
-        end: takes the payload back.
-        is_read: set when all of it has left.
+        release: pushes what has waited for the receiver's "go".
+        end: pushes no more; it is told whether there was a "go".
+        is_delayed: returns whether the ranks are still busy with other work.
     """
 
-    manifest: Manifest
-    end: Callable[[], None]
-    is_read: asyncio.Event = field(default_factory=asyncio.Event)
-
-
-class Fetching(Protocol):
-    """The state of a fetch, by one process or by the ranks of a site; see `Fetch`."""
-
-    moved_bytes: int
-    error: Refused | None
-
-    def cancel(self) -> None:
-        """Fetch no more of it."""
+    release: Callable[[], None]
+    end: Callable[[bool], None]
+    is_delayed: Callable[[], bool] = lambda: False
 
 
 @dataclass(eq=False)
 class Arrival:
-    """A payload that is being fetched.
+    """A payload that is being filled, by one process or by the ranks of a site.
 
     Args:
-        payload: which is being filled.
-        is_over: set when it is complete or has failed.
-        is_outdated: returns whether the state is old, because the ranks are busy with other work.
-        lasted_s: returns how long the ranks have fetched, as their end may be learnt much later.
+        cancel: takes no more of it.
+
+    Attributes:
+        latest: its state, and the time of that.
+        over: done when no more blocks are awaited.
     """
 
-    manifest: Manifest
-    payload: Tensor
-    fetch: Fetching
-    is_over: asyncio.Event
-    is_outdated: Callable[[], bool] = lambda: False
-    lasted_s: Callable[[], float] | None = None
-    _began_at: float = field(default_factory=time.monotonic)
+    token: bytes
+    cancel: Callable[[], None]
+    latest: tuple[Progress, float] = (Progress(), 0.0)
+    over: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
-    def period(self) -> tuple[float, float]:
-        """Return from when to when the bytes that are counted so far were under way."""
-        until = time.monotonic() if self.lasted_s is None else self._began_at + self.lasted_s()
-        return self._began_at, until
+    def report(self, progress: Progress, at: float | None = None) -> None:
+        """Note its state, in any thread. Only the end wakes the event loop."""
+        self.latest = progress, at or time.monotonic()
+        if progress.is_over:
+            call_in(self.over.get_loop(), self.over.set_result, None)
 
 
 class DataPath:
@@ -109,68 +106,101 @@ class DataPath:
         self._advertise = advertise
         self._warn = warn
         self._has_warned = False
+        self._number: int | None = None  # of the data port, if the user has chosen it
+        self._behind: str | None = None  # the gRPC server, if peers connect to no other port
+        self._senders: set[int] = set()  # that have a grant; only counted
+
+    async def start(self, address: str, data_port: int | None) -> None:
+        """Note where the gRPC server listens, and take a chosen port. Raises `ConfigError`."""
+        self.address = address
+        host, own_port = split_address(address)
+        if data_port == own_port:
+            self._behind = self._advertise or reachable(address)
+        elif data_port is not None:
+            self._number = data_port
+            self.ends.reserve_port(host, data_port)
+
+    async def close(self) -> None:
+        """End all connections and threads."""
+        if self.ends.is_open:
+            await asyncio.to_thread(self.ends.close)
 
     # -------------------------------------------------------------------------------------- sending
 
-    def lends(self, header: Header, route: Route) -> bool:
-        """Return whether a message's payload is to be lent, and not sent in chunks."""
+    def pushes(self, header: Header, route: Route) -> bool:
+        """Return whether a message's payload is to be pushed, and not sent in chunks."""
         now = asyncio.get_running_loop().time()
-        factor = math.inf if now < route.chunks_until else route.lending.factor(now)
+        factor = math.inf if now < route.chunks_until else route.threshold.factor(now)
         if factor != route.logged_factor:
             route.logged_factor = factor
             most = factor * self.ends.limits.chunked_max
-            _log.debug("%s gets up to %.0f bytes in chunks, and fetches more", route.name, most)
-        if (
-            now < route.chunks_until
-            or not self._is_large(header, factor)
-            or self.ends.number == split_address(self.address)[1]
-        ):
-            return False
-        try:
-            self._open_port()
-        except Refused as refused:
-            self.fall_back(route, str(refused))
-            return False
-        return True
+            _log.debug("%s gets up to %.0f bytes in chunks; more is pushed", route.name, most)
+        return factor < math.inf and self._is_large(header, factor)
 
     def _is_large(self, header: Header, factor: float = 1) -> bool:
         return header.num_bytes > factor * self.ends.limits.chunked_max and not header.goes_first
 
-    async def lend(self, payload: Tensor, route: Route, waiting: Waiting) -> Loan:
-        """Lend a payload in host memory to a peer. Raises `Refused`."""
-        manifest = Manifest(os.urandom(ID_BYTES), (self._open_port(),), (payload.numel(),), (0,))
-        lender = self.ends.lender
-        loan = Loan(manifest, partial(lender.end, manifest.token))
-        on_read = _setter(loan.is_read)
-        lender.lend(manifest.token, memory_of(payload), route.name, route.edition, on_read)
-        return loan
+    def manifest(self, payload: Tensor, route: Route) -> Manifest:
+        """Return the manifest of a payload in host memory, with a new token."""
+        token = os.urandom(ID_BYTES)
+        return Manifest(token, 1, (payload.numel(),), (0,), self.bytes_under_way(route))
 
-    def _open_port(self) -> DataPort:
-        port = split_address(self.address)[1]
-        is_forwarded = self._advertise is not None and split_address(self._advertise)[1] != port
-        if is_forwarded and self.ends.tunnels is None:
-            raise Refused(Reason.UNREACHABLE, f"only {self._advertise} is forwarded to it")
+    def bytes_under_way(self, route: Route) -> int:
+        """Return how many bytes to a peer have to be announced, to keep a long path full."""
+        path = self.ends.path(route.name)
+        return 0 if path is None else path.bytes_under_way
+
+    def bytes_before_go(self, route: Route) -> int:
+        """Return how much of a peer's grant to use: what is pushed early is copied once more."""
+        return max(int(_AHEAD_SHARE * self.bytes_under_way(route)), EAGER_BYTES)
+
+    def push(
+        self, token: bytes, payload: Tensor, route: Route, share: float, report: OnPushed
+    ) -> Departure:
+        """Begin to push a payload by the route's grant; see `Pusher.start`.
+
+        Args:
+            report: called later, in the event loop.
+        """
+        grant = route.grant
+        assert grant is not None
+        report = partial(call_in, asyncio.get_running_loop(), report)
+        memory = memory_of(payload)
+        cuts = [Cut(0, 0, 0, len(memory))]
+        if len(grant.ports) > 1:
+            whole = Placement.of([payload.numel()], [0])
+            cuts = cuts_of(whole, whole.for_ranks(1, len(grant.ports)), 0, payload.itemsize)
         try:
-            return self.ends.open_port(*self._hosts())
+            pusher = self.ends.pusher()
+            pusher.start(
+                token, memory, cuts, server=route.server, grant=grant, share=share, report=report
+            )
         except OSError as error:
-            raise Refused(Reason.UNREACHABLE, f"it cannot be opened: {error}") from None
+            report(Refused(Reason.UNREACHABLE, str(error)))
+            return Departure(lambda: None, lambda _: None)
+        return Departure(
+            partial(pusher.release, token), lambda had_go: pusher.end(token, was_admitted=had_go)
+        )
 
-    def _hosts(self) -> tuple[str, str]:
-        """Return the host that this process listens at, and the one that peers connect to."""
-        public = self._advertise or reachable(self.address)
-        return split_address(self.address)[0], split_address(public)[0]
+    def note_delivered(self, route: Route) -> None:
+        """Note that a pushed payload has been accepted, and so has measured its path."""
+        if (path := self.ends.path(route.name)) is not None:
+            now = asyncio.get_running_loop().time()
+            route.threshold.note_path(path, self.ends.pusher().rate(), now)
 
-    def fall_back(self, route: Route, why: str) -> None:
-        """Send a peer's payloads in chunks for a while, as it cannot fetch them."""
+    def fall_back(self, route: Route, why: Refused) -> None:
+        """Send a peer's payloads in chunks for a while, as they cannot be pushed."""
         route.chunks_until = asyncio.get_running_loop().time() + _RETRY_S
-        _log.info("%s cannot fetch, and gets chunks for %g s: %s", route.name, _RETRY_S, why)
-        self._warn_once(self._fallback_warning(route, why))
+        _log.info("%s gets chunks for %g s: %s", route.name, _RETRY_S, why)
+        if why.reason is not Reason.ONE_PORT:
+            self._warn_once(self._fallback_warning(route, str(why)))
 
     def _fallback_warning(self, route: Route, why: str) -> str:
         return (
-            f"worker {route.worker} cannot reach the data port of worker {self._worker} ({why}). "
+            f"worker {self._worker} cannot reach the data port of worker {route.worker} ({why}). "
             f"Large payloads go through the port that it listens at instead, which takes more CPU "
-            f"time; on links above about 1 Gbit/s, let peers connect to any port of this machine"
+            f"time; on links above about 1 Gbit/s, open a second port there and name it with "
+            f"--data-port (data_port of gm.join)"
         )
 
     def _warn_once(self, message: str) -> None:
@@ -180,57 +210,53 @@ class DataPath:
 
     # ------------------------------------------------------------------------------------ receiving
 
-    def advice(self, header: Header, route: Route) -> Advice:
-        """Return what to tell the sender of a message that has been accepted."""
-        path = self._path(route) if header.is_lent else None
-        return Advice.NONE if path is None else advice_for(path, self.ends.fetcher().rate())
-
-    def bytes_under_way(self, route: Route) -> int:
-        """Return how many bytes from a peer have to be announced, to keep a long path full."""
-        path = self._path(route)
-        return 0 if path is None else path.bytes_under_way
-
-    def _path(self, route: Route) -> PathState | None:
-        return self.ends.path(route.server.tls_name)
-
     def note_chunks(self, header: Header) -> None:
         """Note that a payload arrives in chunks."""
 
-    async def fetch(
-        self, header: Header, manifest: Manifest, route: Route, waiting: Waiting
-    ) -> Arrival:
-        """Allocate a payload, and begin to fetch it. Raises `Refused`."""
-        self._check_addresses(manifest)
+    async def grant(self, route: Route, waiting: Waiting) -> Grant:
+        """Return a peer's permission to push, with its share of the room. Raises `Refused`."""
+        if self.ends.tunnels is None and self._number is None:
+            if self._behind is not None:
+                raise Refused(Reason.ONE_PORT, "it has been given one port")
+            if split_address(self._advertise or self.address)[1] != split_address(self.address)[1]:
+                raise Refused(Reason.UNREACHABLE, f"only {self._advertise} is forwarded to it")
+        ports = await self._open_ports(route, waiting)
+        self._senders.add(route.worker)
+        count = len(self._senders)
+        return Grant(ports, ROOM_BYTES // count, 1 + _FURTHER_MAX // count)
+
+    async def _open_ports(self, route: Route, waiting: Waiting) -> tuple[DataPort, ...]:
+        host, public_host = self._hosts()
         try:
-            self.ends.fetcher()
+            host = LOOPBACK if self._behind else host
+            return (self.ends.open_port(host, public_host, self._behind),)
         except OSError as error:
-            raise Refused(Reason.UNREACHABLE, f"TLS cannot be set up: {error}") from None
+            raise Refused(Reason.UNREACHABLE, f"it cannot be opened: {error}") from None
+
+    def _hosts(self) -> tuple[str, str]:
+        """Return the host that this process listens at, and the one that peers connect to."""
+        public = self._advertise or reachable(self.address)
+        return split_address(self.address)[0], split_address(public)[0]
+
+    async def expect(
+        self, header: Header, manifest: Manifest, route: Route, waiting: Waiting
+    ) -> tuple[Tensor, Arrival]:
+        """Allocate a payload, and have its blocks written to it. Raises `Refused`."""
         payload = new_payload(header)
-        is_over = asyncio.Event()
+        sender, edition = self._certificate_of(route)
+        key = sender, manifest.token
+        arrival = Arrival(manifest.token, partial(self.ends.arrivals.cancel, key))
         dtype = header.dtype if header.traffic.is_checked else None
-        fetch = Fetch(manifest.token, memory_of(payload), dtype, _setter(is_over))
-        ranges = ranges_of(manifest, header.dtype.itemsize, Placement.of([payload.numel()], [0]), 0)
-        self.ends.start(fetch, ranges, route.server)
-        return Arrival(manifest, payload, fetch, is_over)
+        destination = Destination(memory_of(payload), dtype, edition, arrival.report)
+        self.ends.arrivals.expect(key, destination)
+        return payload, arrival
 
-    def _check_addresses(self, manifest: Manifest) -> None:
-        for port in manifest.ports:
-            if self.ends.credentials is None and not is_loopback(split_address(port.address)[0]):
-                why = f"{port.address}: without certificates nothing is sent over a network"
-                raise Refused(Reason.UNREACHABLE, why)
-
-    async def close(self) -> None:
-        """End all connections and threads."""
-        if self.ends.is_open:
-            await asyncio.to_thread(self.ends.close)
+    def _certificate_of(self, route: Route) -> tuple[str | None, int]:
+        """Return the name and the lowest edition by which a peer may push."""
+        return (None, 0) if self.ends.credentials is None else (route.name, route.edition)
 
 
-def _setter(event: asyncio.Event) -> Callable[[], None]:
-    """Return a function that sets `event` from any thread."""
-    loop = asyncio.get_running_loop()
-
-    def set_event() -> None:
-        with contextlib.suppress(RuntimeError):  # the loop has ended, and nobody waits
-            loop.call_soon_threadsafe(event.set)
-
-    return set_event
+def call_in(loop: asyncio.AbstractEventLoop, function: Callable[..., None], *args: Any) -> None:
+    """Have the event loop call a function, from any thread."""
+    with contextlib.suppress(RuntimeError):  # the loop has ended, and nobody waits
+        loop.call_soon_threadsafe(function, *args)

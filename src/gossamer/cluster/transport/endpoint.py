@@ -43,9 +43,10 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
-from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Counters, Sender, Sending
+from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Sender, Sending
 from gossamer.cluster.transport.site_path import SitePath
-from gossamer.cluster.transport.wire import ID_BYTES, NO_PROCESS_ID, Header
+from gossamer.cluster.transport.stream import Counters
+from gossamer.cluster.transport.wire import ID_BYTES, Header
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
@@ -119,6 +120,7 @@ class GrpcTransport(Transport, Mail):
         self.worker = worker
         self.run_id = run_id
         self._listen = listen
+        self._data_port = data_port
         self._credentials = credentials
         protected_address(listen, credentials)
         self._limits = limits or Limits()
@@ -126,8 +128,8 @@ class GrpcTransport(Transport, Mail):
         self.counters = Counters()
         self.process_id = os.urandom(ID_BYTES)
         self.inbox = Inbox(worker, self._limits, self._bytes_under_way)
-        self.mailbox = LetterInbox(worker, self._limits)
-        self.letters = LetterOutbox(self._start_letter)
+        self.letter_inbox = LetterInbox(worker, self._limits)
+        self.letter_outbox = LetterOutbox(self._start_letter)
         self._delay_s = delay_s
         self._up = RateLimiter(rate)
         self._down = RateLimiter(rate)
@@ -137,9 +139,7 @@ class GrpcTransport(Transport, Mail):
         self._background: dict[asyncio.Task[None], None] = {}
         self._advertise = advertise
         self._tunnels = None if tunnels is None else Tunnels(tunnels, warn)
-        ends = DataEnds(
-            credentials, self._limits, self._up, self._down, dial, self._tunnels, data_port
-        )
+        ends = DataEnds(credentials, self._limits, self._up, self._down, dial, self._tunnels)
         if ranks is None:
             self._data_path = DataPath(worker, ends, advertise, warn)
         else:
@@ -163,7 +163,7 @@ class GrpcTransport(Transport, Mail):
     # ------------------------------------------------------------------------------ start and end
 
     async def start(self, relay: RelayService | None = None) -> str:
-        """Start listening and return "host:port". Raises `ConfigError` if that is not free.
+        """Start listening and return "host:port". Raises `ConfigError` if a port is not free.
 
         Args:
             relay: to serve at the same port.
@@ -175,7 +175,7 @@ class GrpcTransport(Transport, Mail):
             self.process_id,
             self._limits,
             self.inbox,
-            self.mailbox,
+            self.letter_inbox,
             self._down,
             self._delay_s,
             self.counters,
@@ -205,7 +205,13 @@ class GrpcTransport(Transport, Mail):
         for service in self._tunnels, relay:
             if service is not None:
                 server.add_generic_rpc_handlers((service.handlers(),))
-        self._data_path.address = address
+        try:
+            await self._data_path.start(address, self._data_port)
+        except ConfigError:
+            await server.start()  # only a server that has run frees its port
+            await server.stop(None)
+            await self._data_path.close()
+            raise
         await server.start()
         self._server = server
         self._link_watcher = asyncio.get_running_loop().create_task(self._watch_links())
@@ -223,7 +229,7 @@ class GrpcTransport(Transport, Mail):
         Letters in flight are abandoned at once.
         """
         self._closed = True
-        self.letters.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
+        self.letter_outbox.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await self.settled()
@@ -231,7 +237,7 @@ class GrpcTransport(Transport, Mail):
             sending.abandon(LinkFailed(f"worker {self.worker} is shutting down"))
         await self.settled()
         self.inbox.close()
-        self.mailbox.close()
+        self.letter_inbox.close()
         if self._link_watcher is not None:
             self._link_watcher.cancel()
             await asyncio.wait([self._link_watcher])
@@ -283,12 +289,12 @@ class GrpcTransport(Transport, Mail):
 
     @property
     def data_ends(self) -> DataEnds:
-        """Return this process's lender and fetcher."""
+        """Return this process's pusher and data port."""
         return self._data_path.ends
 
     @property
     def data_address(self) -> str | None:
-        """Return where peers fetch this process's payloads; None until it has lent one."""
+        """Return where peers push payloads to this process; None until one has asked."""
         port = self._data_path.ends.port
         return None if port is None else port.address
 
@@ -301,7 +307,7 @@ class GrpcTransport(Transport, Mail):
         """Set a worker's HOST:PORT. Raises `ConfigError` for plain text to another host."""
         protected_address(address, self._credentials)
         peer = self._peer(worker)
-        peer.process_id = NO_PROCESS_ID
+        peer.forget_process()
         # What a search has found out about an earlier process must not count against this one.
         if peer.address != address or peer.path != "direct" or peer.why_unreached():
             peer.address = address
@@ -368,7 +374,8 @@ class GrpcTransport(Transport, Mail):
         return 1 << (needed - 1).bit_length()
 
     def _bytes_under_way(self, worker: int) -> int:
-        needed = self._data_path.bytes_under_way(self._peer(worker))
+        route = self._peer(worker)
+        needed = max(self._data_path.bytes_under_way(route), route.bytes_under_way)
         return min(needed, _UNDER_WAY_MAX // len(self._peers))
 
     def begin_round(self, round_index: int) -> None:
@@ -376,17 +383,17 @@ class GrpcTransport(Transport, Mail):
 
     def peer_lost(self, worker: int) -> None:
         self.inbox.peer_lost(worker)
-        self.mailbox.peer_lost(worker)
+        self.letter_inbox.peer_lost(worker)
         gone = PeerLost(f"worker {worker} is gone")
-        self.letters.abandon(gone, worker)
+        self.letter_outbox.abandon(gone, worker)
         for sending in [s for s in self._sendings if s.header.receiver == worker]:
             sending.abandon(gone)
 
     def peer_back(self, worker: int) -> None:
         """See `Transport.peer_back`; also call `set_peer` if its address has changed."""
         self.inbox.peer_back(worker)
-        self.mailbox.peer_back(worker)
-        self._peer(worker).process_id = NO_PROCESS_ID
+        self.letter_inbox.peer_back(worker)
+        self._peer(worker).forget_process()
 
     def peer_finished(self, worker: int) -> None:
         """Note that a peer has finished; waits for more of its messages raise `OutOfSync`."""
@@ -399,28 +406,28 @@ class GrpcTransport(Transport, Mail):
     def dispatch_letter(self, letter: Outgoing) -> None:
         header = self._header(letter)
         if not self.inbox.is_lost(letter.dst):
-            self.letters.post(header, self._payload(letter))
+            self.letter_outbox.post(header, self._payload(letter))
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
-        return self.mailbox.poll(src, kind, part)
+        return self.letter_inbox.poll(src, kind, part)
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
-        return self.mailbox.arrived()
+        return self.letter_inbox.arrived()
 
     def arriving(self) -> tuple[tuple[int, str, int], ...]:
-        return self.mailbox.arriving()
+        return self.letter_inbox.arriving()
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
-        return await self.mailbox.mail(seen, timeout)
+        return await self.letter_inbox.mail(seen, timeout)
 
     def notify(self) -> None:
         """Wake the tasks that wait for letters, as a worker has joined or left."""
-        self.mailbox.notify()
+        self.letter_inbox.notify()
 
     def begin_letters(self) -> None:
         """Drop all letters, received or in flight, because this process joins the run again."""
-        self.mailbox.begin()
-        self.letters.abandon(LinkFailed(f"worker {self.worker} has begun anew"))
+        self.letter_inbox.begin()
+        self.letter_outbox.abandon(LinkFailed(f"worker {self.worker} has begun anew"))
 
     # -------------------------------------------------------------------------------------- helpers
 

@@ -1,40 +1,41 @@
-"""One process's two ends of the data path, and which bytes of a manifest it has to fetch."""
+"""One process's two ends of the data path."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-import numpy as np
 from torch import Tensor
 
 from gossamer.cluster.net.addresses import join_address, reachable
 from gossamer.cluster.net.certs import Credentials
-from gossamer.cluster.net.sockets import Dial, dial_tcp
-from gossamer.cluster.relay.dialer import Target
-from gossamer.cluster.relay.protocol import Server
+from gossamer.cluster.net.sockets import Connection, Dial, dial_tcp
 from gossamer.cluster.relay.tunnels import Tunnels
-from gossamer.cluster.transport.fetcher import ByteRange, Fetch, Fetcher
+from gossamer.cluster.transport.arrivals import Arrivals
+from gossamer.cluster.transport.blocks import DataPort
 from gossamer.cluster.transport.growth import PathState
-from gossamer.cluster.transport.lender import Lender
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
-from gossamer.cluster.transport.pieces import DataPort, Manifest
-from gossamer.sharding import Placement
+from gossamer.cluster.transport.pool import Uplink
+from gossamer.cluster.transport.port import PortServer
+from gossamer.cluster.transport.pusher import Pusher
+from gossamer.errors import ConfigError
 from gossamer.utils.tensors import raw_bytes
+
+LOOPBACK = "127.0.0.1"
 
 
 @dataclass(eq=False)
 class DataEnds:
-    """A process's lender and fetcher, each opened on first use. All methods are thread-safe.
+    """A process's pusher and data port, each opened on first use. All methods are thread-safe.
 
     Args:
         up, down: the limiters of its link.
         tunnels: lead to and from ports that cannot be dialled; None: nothing does.
 
     Attributes:
-        port: where peers find the lender, once it is open.
+        port: where peers find the data port, once it is open.
+        local_address: where this site's processes find it.
     """
 
     credentials: Credentials | None
@@ -43,62 +44,76 @@ class DataEnds:
     down: RateLimiter
     dial: Dial = dial_tcp
     tunnels: Tunnels | None = None
-    number: int | None = None
+    arrivals: Arrivals = field(default_factory=Arrivals)
     port: DataPort | None = None
-    _lender: Lender | None = None
-    _fetcher: Fetcher | None = None
+    local_address: str = ""
+    _server: PortServer | None = None
+    _pusher: Pusher | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def open_port(self, host: str, public_host: str) -> DataPort:
-        """Listen at `host`, unless the port is open already. Raises `OSError`."""
+    def reserve_port(self, host: str, number: int) -> None:
+        """Listen at a port that the user has chosen, before `open_port`. Raises `ConfigError`."""
+        try:
+            if not 0 < number < 1 << 16:
+                raise OSError("ports are 1 to 65535")
+            self._server = self._listen(host, number)
+        except OSError as error:
+            raise ConfigError(
+                f"cannot listen at the data port {join_address(host, number)}: "
+                f"{error.strerror or error}. Give a --data-port (data_port of gm.join) that is "
+                f"free, as are the next ones for further ranks on this machine"
+            ) from None
+
+    def open_port(self, host: str, public_host: str, behind: str | None = None) -> DataPort:
+        """Listen at `host`, unless the port is open already. Raises `OSError`.
+
+        Args:
+            behind: the address of the worker's gRPC server, if peers are to come through that.
+        """
         with self._lock:
             if self.port is None:
-                lender = self._lender = Lender(
-                    host, self.credentials, self.limits, self.up, self.number or 0
-                )
-                self.port = DataPort(join_address(public_host, lender.port), lender.port_id)
+                server = self._server = self._server or self._listen(host, 0)
+                address = behind or join_address(public_host, server.number)
+                self.local_address = reachable(join_address(host, server.number))
+                self.port = DataPort(address, server.port_id)
                 if self.tunnels is not None:
-                    local = reachable(join_address(host, lender.port))
-                    self.tunnels.offer(self.port.address, local, lender.port_id)
+                    self.tunnels.offer(address, self.local_address, server.port_id)
             return self.port
 
-    @property
-    def lender(self) -> Lender:
-        """Return the lender, after `open_port`."""
-        assert self._lender is not None
-        return self._lender
+    def _listen(self, host: str, number: int) -> PortServer:
+        return PortServer(
+            host,
+            number,
+            credentials=self.credentials,
+            limits=self.limits,
+            limiter=self.down,
+            arrivals=self.arrivals,
+        )
 
-    def fetcher(self) -> Fetcher:
-        """Return the fetcher. Raises `OSError` if TLS cannot be set up."""
+    def pusher(self) -> Pusher:
+        """Return the pusher. Raises `OSError` if TLS cannot be set up."""
         with self._lock:
-            if self._fetcher is None:
-                keepalive_s = self.limits.keepalive
-                self._fetcher = Fetcher(self.credentials, keepalive_s, self.down, self.dial)
-            return self._fetcher
-
-    def start(self, fetch: Fetch, ranges: Sequence[ByteRange], peer: Server) -> None:
-        """Begin to fetch from the data ports of the peer that has this gRPC server."""
-
-        def dial_to(port: DataPort) -> Dial:
-            if (tunnels := self.tunnels) is None or not peer.address:
-                return self.dial
-            target = Target.of_data_port(peer, port.address, port.port_id)
-            return lambda _, timeout_s: tunnels.dial(target, timeout_s)
-
-        self.fetcher().start(fetch, ranges, peer.tls_name, dial_to)
+            if self._pusher is None:
+                uplink = Uplink(self.up, self.limits.keepalive)
+                self._pusher = Pusher(self.credentials, uplink, self.dial, self.tunnels)
+            return self._pusher
 
     def path(self, peer: str) -> PathState | None:
-        """See `Fetcher.path`."""
-        return None if self._fetcher is None else self._fetcher.path(peer)
+        """See `Pusher.path`."""
+        return None if self._pusher is None else self._pusher.path(peer)
+
+    def connections(self, peer: str) -> list[Connection]:
+        """See `Pusher.connections`."""
+        return [] if self._pusher is None else self._pusher.connections(peer)
 
     @property
     def is_open(self) -> bool:
         """Return whether there is anything to close."""
-        return self._lender is not None or self._fetcher is not None
+        return self._server is not None or self._pusher is not None
 
     def close(self) -> None:
         """End all connections, and wait for their threads."""
-        for end in (self._lender, self._fetcher):
+        for end in (self._pusher, self._server):
             if end is not None:
                 end.close()
 
@@ -106,28 +121,3 @@ class DataEnds:
 def memory_of(payload: Tensor) -> memoryview:
     """Return the bytes of a tensor in host memory, which they keep alive."""
     return raw_bytes(payload).cpu().numpy().data
-
-
-def ranges_of(manifest: Manifest, itemsize: int, target: Placement, rank: int) -> list[ByteRange]:
-    """Return what `rank` has to fetch, to hold its part of a payload that is placed as `target`."""
-    source = Placement.of(manifest.lengths, manifest.ranks)
-    edges = np.union1d(source.edges, target.edges)
-    senders, receivers = (
-        each.ranks[np.searchsorted(each.edges, edges[:-1], side="right") - 1].tolist()
-        for each in (source, target)
-    )
-    ranges: list[ByteRange] = []
-    offsets = [0] * len(manifest.ports)
-    filled = 0
-    for length, sender, receiver in zip(np.diff(edges).tolist(), senders, receivers, strict=True):
-        part = ByteRange(manifest.ports[sender], offsets[sender], filled, length * itemsize)
-        offsets[sender] += part.num_bytes
-        if receiver != rank:
-            continue
-        filled += part.num_bytes
-        last = ranges[-1] if ranges else None
-        if last and (last.port, last.source + last.num_bytes) == (part.port, part.source):
-            ranges[-1] = last._replace(num_bytes=last.num_bytes + part.num_bytes)
-        else:
-            ranges.append(part)
-    return ranges

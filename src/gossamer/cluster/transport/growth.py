@@ -1,4 +1,4 @@
-"""The rules for the connections of one path: how many there are, and how far each asks ahead.
+"""The rules for the connections of one path: how many there are, and how far each sends ahead.
 
 One TCP connection moves a window in each round trip, and the kernel's buffers and lost packets
 limit that window. So a long path may need many. Only a trial tells such a path from one whose link
@@ -26,13 +26,13 @@ _SAMPLE_BYTES_LEAST = 1 << 17
 _REVIEW_LEAST, _REVIEW_MAX = 16, 256  # samples between two searches
 
 _AHEAD_ROUND_TRIPS = 4
-_UNDER_WAY_ROUND_TRIPS = 8  # those asked ahead, and a header's and a request's in full queues
+_UNDER_WAY_ROUND_TRIPS = 8  # those sent ahead, and a "go" and a verdict in full queues
 _AHEAD_S_LEAST = 0.1  # a busy process may not read for so long
 
 
 @dataclass(frozen=True, slots=True)
 class PathState:
-    """The measurements of the path from one data port.
+    """The measurements of the path to one data port.
 
     Args:
         connections: that it uses at present.
@@ -58,7 +58,7 @@ class PathState:
 
 
 class _Level(NamedTuple):
-    """A count of connections, its rate, and the rate of the receiver's other paths meanwhile."""
+    """A count of connections, its rate, and the rate of the sender's other paths meanwhile."""
 
     connections: int
     rate: float
@@ -102,7 +102,7 @@ class ConnectionSearch:
 
     @property
     def ahead_s(self) -> float:
-        """Return the time for which a connection asks ahead."""
+        """Return the time for which a connection sends ahead."""
         return max(_AHEAD_ROUND_TRIPS * self.round_trip_s, _AHEAD_S_LEAST)
 
     def state(self) -> PathState:
@@ -112,13 +112,13 @@ class ConnectionSearch:
         )
 
     def note_round_trip(self, seconds: float) -> None:
-        """Note the time from a request on an idle connection to the first byte of its answer."""
+        """Note the time from a ping on an idle connection to its receipt."""
         self.round_trip_s = min(self.round_trip_s, seconds)
         if self.is_short:
             self._use(1)
 
     def note_pause(self, seconds: float) -> None:
-        """Note that nothing was to be fetched for so long; TCP then begins slowly again."""
+        """Note that nothing was to be sent for so long; TCP then begins slowly again."""
         if seconds > self.round_trip_s + _SAMPLE_S_LEAST:
             self._warm_s = 0.0
 
@@ -126,7 +126,7 @@ class ConnectionSearch:
         """Note what has arrived in a time in which all connections had work.
 
         Args:
-            other_bytes: on the receiver's other paths. More connections take a larger share of a
+            other_bytes: on the sender's other paths. More connections take a larger share of a
                 link that is full, and paths that counted that as a gain would outbid each other.
         """
         if self._warm_s < _WARM_ROUND_TRIPS * self.round_trip_s:
@@ -205,10 +205,10 @@ class ConnectionSearch:
             self._sample_bytes = self._other_bytes = 0
 
 
-class AskWindow:
-    """The bytes that one connection has received lately, which it may also ask ahead for.
+class SendWindow:
+    """The bytes that one connection has delivered lately, which it may also have under way.
 
-    So all connections finish what they have asked for at about the same time, and a slow one does
+    So all connections finish what they were dealt at about the same time, and a slow one does
     not hold the end of a payload. Time without work does not count.
     """
 

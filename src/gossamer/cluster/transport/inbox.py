@@ -32,14 +32,14 @@ class RetryWait(NamedTuple):
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class IncomingMessage(Incoming):
-    """A message that arrives in chunks, or is fetched.
+    """A message that arrives in chunks, or is pushed.
 
     Until it has room, its bytes are not read from the stream.
     """
 
     header: Header
     has_room: bool = False  # its bytes count as untaken
-    arrival: Arrival | None = None  # of a lent payload; it outlasts a stream that breaks
+    arrival: Arrival | None = None  # of a pushed payload; it outlasts a stream that breaks
     received: int = 0  # bytes of the payload so far
     checksum: int = 0  # of the received bytes
     stop: Callable[[], None] | None = None  # ends the stream that fills it
@@ -58,16 +58,16 @@ class IncomingMessage(Incoming):
     def allocate(self) -> None:
         """Give it room. Raises `Refused` if there is not enough memory.
 
-        A lent payload is allocated later, where its manifest says that it should lie.
+        A pushed payload is allocated later, where its manifest says that it should lie.
         """
-        if not self.header.is_lent:
+        if not self.header.is_pushed:
             self.payload = new_payload(self.header)
         self.has_room = True
 
     def drop_payload(self) -> None:
-        """Forget what has been received, and fetch no more of it."""
+        """Forget what has been received, and take no more of it."""
         if self.arrival is not None:
-            self.arrival.fetch.cancel()
+            self.arrival.cancel()
         self.payload = self.arrival = None
 
     def await_retry(self, patience: RetryWait, fail: Callable[[CommError], None]) -> None:

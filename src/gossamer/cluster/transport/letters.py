@@ -2,7 +2,7 @@
 
 See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a note;
 checks, chunks and checksum are the same. If a stream breaks, the sender retries as with a message.
-A lent payload is fetched on meanwhile; one in chunks starts over.
+A pushed payload goes on meanwhile; one in chunks starts over.
 """
 
 from __future__ import annotations

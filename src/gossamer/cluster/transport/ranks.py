@@ -1,13 +1,12 @@
 """What each rank of a site does for the data path, when `site_path` calls it.
 
-A rank lends and fetches its own part of a payload, with the worker's certificate. It reads that
-from its own machine's disk, as keys are never sent.
+A rank pushes and takes its own part of a payload, with the worker's certificate. It reads that from
+its own machine's disk, as keys are never sent. It tells rank 0 of its progress by notices.
 """
 
 from __future__ import annotations
 
-import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -22,29 +21,19 @@ from gossamer.cluster.net.addresses import (
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.relay.protocol import Server, TunnelSettings
 from gossamer.cluster.relay.rank_thread import TunnelThread
-from gossamer.cluster.relay.tunnels import PathKind
-from gossamer.cluster.transport.ends import DataEnds, memory_of, ranges_of
-from gossamer.cluster.transport.fetcher import Fetch
+from gossamer.cluster.transport.arrivals import Destination, Progress
+from gossamer.cluster.transport.blocks import parse_grant
+from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
-from gossamer.cluster.transport.pieces import DataPort, unpack_manifest
+from gossamer.cluster.transport.pusher import cuts_of
+from gossamer.cluster.transport.wire import Refused
 from gossamer.errors import ConfigError
 from gossamer.sharding import LocalShard, Placement, ShardGroup, on_ranks
+from gossamer.sharding.side_channel import OnNotice, SideChannel
 from gossamer.utils.host_memory import returned_memory
 
-
-@dataclass(eq=False)
-class _Stopwatch:
-    """The duration of a fetch."""
-
-    _began_at: float = field(default_factory=time.monotonic)
-    _ended_at: float | None = None
-
-    def stop(self) -> None:
-        self._ended_at = time.monotonic()
-
-    def seconds(self) -> float:
-        return (self._ended_at or time.monotonic()) - self._began_at
+PUSHED, TAKEN = "pushed", "taken"  # the kinds of notices
 
 
 @dataclass(eq=False)
@@ -54,25 +43,17 @@ class Rank:
     Args:
         host, public_host: where rank 0 listens, and where peers connect to it.
         is_beside_first: it is on the machine of rank 0.
-        rate: of the whole site, in bytes per second each way; None: unlimited.
         thread: runs its tunnels; None in rank 0, and without tunnels.
+        on_notice: in rank 0.
     """
 
     ends: DataEnds
     host: str
     public_host: str
-    is_beside_first: bool
-    rate: float | None
+    is_beside_first: bool = True
     thread: TunnelThread | None = None
-    sources: dict[int, str] = field(default_factory=dict)  # of the fetches: names of peers
-    fetches: dict[int, Fetch] = field(default_factory=dict)  # by number
-    stopwatches: dict[int, _Stopwatch] = field(default_factory=dict)  # of those
-
-    def open_port(self, peer_host: str) -> DataPort:
-        """Return the data port. Raises `OSError`."""
-        if self.ends.port is not None:
-            return self.ends.port
-        return self.ends.open_port(*self.hosts(peer_host))
+    on_notice: OnNotice | None = None
+    notices: SideChannel | None = None
 
     def hosts(self, peer_host: str) -> tuple[str, str]:
         """Return where this rank listens, and where peers connect to it. Raises `OSError`.
@@ -90,27 +71,31 @@ class Rank:
         self.thread = TunnelThread(settings, *self.hosts(split_address(settings.relay)[0]))
         self.ends.tunnels = self.thread.tunnels
 
-    def path_of(self, number: int) -> PathKind:
-        """Return the path by which a fetch is made."""
-        tunnels = self.ends.tunnels
-        return "direct" if tunnels is None else tunnels.kind_of(self.sources[number])
+    def notify(self, *notice: Any) -> None:
+        """Tell rank 0, from any thread."""
+        assert self.notices is not None
+        self.notices.notify(notice)
 
     def close(self) -> None:
         """End all connections."""
-        if self.thread is not None:
-            self.thread.close()
-        self.ends.close()
+        for part in (self.notices, self.thread, self.ends):
+            if part is not None:
+                part.close()
+
+
+# ------------------------------------------------------------------------------------ start and end
 
 
 @on_ranks
-def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
-    """Make the `Rank` of this name from the settings of rank 0, which has its own.
+def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> str:
+    """Make the `Rank` of this name from the settings of rank 0, and return its machine's id.
 
-    Raises `ConfigError` if this rank cannot exchange payloads itself.
+    Rank 0 has its own. Raises `ConfigError` if this rank cannot exchange payloads itself.
     """
+    machine = network_id()
     if name in group.kept:
-        return
-    is_beside_first = network_id() == first["network"]
+        return machine
+    is_beside_first = machine == first["network"]
     if not is_beside_first and is_loopback(first["host"]) and first["tunnels"] is None:
         raise ConfigError(f"the site has several machines, and listens at {first['host']} only")
     credentials = None
@@ -119,92 +104,37 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> None:
     rate = first["rate"]
     up, down = (RateLimiter(None if rate is None else rate / group.size) for _ in range(2))
     ends = DataEnds(credentials, Limits(**first["limits"]), up, down)
-    rank = Rank(ends, first["host"], first["public_host"], is_beside_first, rate)
+    rank = Rank(ends, first["host"], first["public_host"], is_beside_first)
     if credentials is not None and first["tunnels"] is not None:
         rank.start_tunnels(TunnelSettings(credentials=credentials, **first["tunnels"]))
     group.kept[name] = rank
+    return machine
 
 
 @on_ranks
-def lend(
-    group: ShardGroup, name: str, payload: LocalShard, loan: dict[str, Any]
-) -> tuple[str, str]:
-    """Lend this rank's part of a payload, and return its port's address and id."""
+def connect(group: ShardGroup, name: str) -> None:
+    """Open the channel for notices, once all ranks are set up."""
     rank: Rank = group.kept[name]
-    port = rank.open_port(loan["peer_host"])
-    token = bytes.fromhex(loan["token"])
-    rank.ends.lender.lend(token, memory_of(payload.local), loan["borrower"], loan["edition"])
-    return port.address, port.port_id.hex()
+    rank.notices = SideChannel(group.new_channels(), rank.on_notice)
 
 
 @on_ranks
-def fetch(group: ShardGroup, name: str, number: int, message: dict[str, Any]) -> LocalShard:
-    """Allocate this rank's part of a payload, and begin to fetch it.
-
-    It lies as it did at its sender, or in proportion, so that it usually meets the rank's part of
-    the vectors that it is combined with.
-    """
+def reserve_port(group: ShardGroup, name: str, numbers: list[int]) -> None:
+    """Listen at this rank's number; rank 0 does so already. Raises `ConfigError` and `OSError`."""
     rank: Rank = group.kept[name]
-    manifest = unpack_manifest(bytes.fromhex(message["manifest"]))
-    dtype: torch.dtype = message["dtype"]
-    source = Placement.of(manifest.lengths, manifest.ranks)
-    placement = source.for_ranks(len(manifest.ports), group.size)
-    rank.ends.fetcher()
-    try:
-        local = returned_memory(placement.local_numel(group.rank) * dtype.itemsize).view(dtype)
-    except (OSError, RuntimeError) as error:
-        raise MemoryError(str(error)) from None
-    checked = dtype if message["is_checked"] else None
-    stopwatch = rank.stopwatches[number] = _Stopwatch()
-    own = rank.fetches[number] = Fetch(manifest.token, memory_of(local), checked, stopwatch.stop)
-    if own.is_over:  # no part of the payload is this rank's
-        stopwatch.stop()
-    peer = Server(**message["peer"])
-    rank.sources[number] = peer.holder
-    rank.ends.start(own, ranges_of(manifest, dtype.itemsize, placement, group.rank), peer)
-    return LocalShard(placement, local)
+    if group.rank:
+        host = rank.host if is_wildcard(rank.host) else rank.hosts(rank.host)[0]
+        rank.ends.reserve_port(host, numbers[group.rank])
 
 
 @on_ranks
-def poll(
-    group: ShardGroup, name: str, tokens: list[str], numbers: list[int], sharers: list[int]
-) -> dict[str, Any]:
-    """End loans and fetches, take a share of the site's rate, and return this rank's state.
-
-    Args:
-        tokens, numbers: of the loans and fetches to end.
-        sharers: how many ranks are sending, and how many receiving; 0: any of them may begin.
-    """
-    rank: Rank | None = group.kept.get(name)
-    if rank is None:  # `set_up` has failed here
-        return {"fetches": {}, "is_busy": [False, False]}
-    for token in tokens if rank.ends.port is not None else ():
-        rank.ends.lender.end(bytes.fromhex(token))
-    for number in numbers:
-        if number in rank.fetches:
-            rank.fetches.pop(number).cancel()
-            del rank.stopwatches[number], rank.sources[number]
-    limiters = rank.ends.up, rank.ends.down
-    if rank.rate is not None:
-        for limiter, count in zip(limiters, sharers, strict=True):
-            limiter.rate = rank.rate / (count or group.size)
-    return {
-        "fetches": {str(number): _state_of(rank, number) for number in rank.fetches},
-        "is_busy": [limiter.is_busy(time.monotonic()) for limiter in limiters],
-    }
-
-
-def _state_of(rank: Rank, number: int) -> dict[str, Any]:
-    fetch = rank.fetches[number]
-    is_over = fetch.is_over  # first: once it is set, the rest is final
-    error = None if fetch.error is None else [fetch.error.reason.value, str(fetch.error)]
-    return {
-        "is_over": is_over,
-        "moved_bytes": fetch.moved_bytes,
-        "lasted_s": rank.stopwatches[number].seconds(),
-        "error": error,
-        "path": rank.path_of(number),
-    }
+def open_port(group: ShardGroup, name: str, peer_host: str, behind: str | None) -> list[str]:
+    """Return the address, the id and the local address of this rank's port. Raises `OSError`."""
+    rank: Rank = group.kept[name]
+    host, public_host = rank.hosts(peer_host)
+    host = LOOPBACK if behind and rank.is_beside_first else host
+    port = rank.ends.open_port(host, public_host, behind)
+    return [port.address, port.port_id.hex(), rank.ends.local_address]
 
 
 @on_ranks
@@ -212,3 +142,77 @@ def close(group: ShardGroup, name: str) -> None:
     """End this rank's connections."""
     if name in group.kept:
         group.kept.pop(name).close()
+
+
+# ----------------------------------------------------------------------------------------- payloads
+
+
+@on_ranks
+def push(group: ShardGroup, name: str, payload: LocalShard, order: dict[str, Any]) -> None:
+    """Begin to push this rank's part of a payload, to where `expect` puts it. Raises `OSError`."""
+    rank: Rank = group.kept[name]
+    end(group, name, order["ended"])
+    grant, server = parse_grant(bytes.fromhex(order["grant"])), Server(**order["server"])
+    target = payload.placement.for_ranks(group.size, len(grant.ports))
+
+    def report(trouble: Refused | None) -> None:
+        tunnels = rank.ends.tunnels
+        path = "direct" if tunnels is None else tunnels.kind_of(server.holder)
+        rank.notify(PUSHED, order["token"], trouble and str(trouble), path)
+
+    rank.ends.pusher().start(
+        bytes.fromhex(order["token"]),
+        memory_of(payload.local),
+        cuts_of(payload.placement, target, group.rank, payload.local.itemsize),
+        server=server,
+        grant=grant,
+        share=order["share"],
+        report=report,
+    )
+
+
+@on_ranks
+def release(group: ShardGroup, name: str, token: str) -> None:
+    """See `Pusher.release`."""
+    group.kept[name].ends.pusher().release(bytes.fromhex(token))
+
+
+@on_ranks
+def end(group: ShardGroup, name: str, admitted: dict[str, bool]) -> None:
+    """End the pushes of these tokens; see `Pusher.end`."""
+    for token, was_admitted in admitted.items():
+        group.kept[name].ends.pusher().end(bytes.fromhex(token), was_admitted=was_admitted)
+
+
+@on_ranks
+def expect(group: ShardGroup, name: str, placement: Placement, order: dict[str, Any]) -> LocalShard:
+    """Allocate this rank's part of a payload, and have its blocks written to it."""
+    rank: Rank = group.kept[name]
+    dtype: torch.dtype = order["dtype"]
+    try:
+        local = returned_memory(placement.local_numel(group.rank) * dtype.itemsize).view(dtype)
+    except (OSError, RuntimeError) as error:
+        raise MemoryError(str(error)) from None
+
+    def report(progress: Progress) -> None:
+        *numbers, error = progress
+        rank.notify(TAKEN, order["token"], numbers, error and [error.reason.value, str(error)])
+
+    if local.numel():
+        checked = dtype if order["is_checked"] else None
+        destination = Destination(memory_of(local), checked, order["edition"], report)
+        rank.ends.arrivals.expect((order["sender"], bytes.fromhex(order["token"])), destination)
+    return LocalShard(placement, local)
+
+
+@on_ranks
+def cancel(group: ShardGroup, name: str, sender: str | None, token: str) -> None:
+    """See `Arrivals.cancel`."""
+    group.kept[name].ends.arrivals.cancel((sender, bytes.fromhex(token)))
+
+
+@on_ranks
+def limit_rates(group: ShardGroup, name: str, up: float, down: float) -> None:
+    """Set this rank's share of the site's rate, in bytes per second."""
+    ends: DataEnds = group.kept[name].ends
+    ends.up.rate, ends.down.rate = up, down

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
-import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-import numpy as np
 from grpc import aio
-from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.cluster.net.channels import (
@@ -24,56 +21,43 @@ from gossamer.cluster.net.channels import (
     common_name_of,
 )
 from gossamer.cluster.net.revocations import why_revoked
+from gossamer.cluster.transport.chunked import ChunkReader
 from gossamer.cluster.transport.copier import Copier, Copy
-from gossamer.cluster.transport.data_path import Arrival, DataPath
+from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.inbox import Inbox, IncomingMessage, RetryWait, refusal_of
 from gossamer.cluster.transport.letters import LetterInbox
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter, RateLimiter, Watchdog
-from gossamer.cluster.transport.pieces import parse_manifest
+from gossamer.cluster.transport.pushed import PushReader
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.sender import (
     RPC_ERRORS,
     TAKEN,
-    WAITS,
     WITHDRAWN,
-    Counters,
     error_of,
 )
-from gossamer.cluster.transport.throughput import MEASURED_BYTES_LEAST
+from gossamer.cluster.transport.stream import Counters, ReceivingStream
 from gossamer.cluster.transport.wire import (
-    CHUNK_BYTES_MAX,
-    EAGER_BYTES,
     NO_PROCESS_ID,
+    NOT_PUSHED,
     ORDINARY,
     Header,
     Reason,
     Refused,
     Reply,
-    check_trailer,
-    is_finite_chunk,
-    new_payload,
     pack_reply,
     parse_header,
 )
-from gossamer.utils.tensors import raw_bytes
 
 _log = logging.getLogger(__name__)
-_PROGRESS_S = 0.2  # between progress replies; one is also sent when the bytes have doubled
-_FIRST_LOOK_S = 0.05  # at a payload that is being fetched; the waits double up to `_PROGRESS_S`
 _WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
-_RETRIED = (Reason.TRUNCATED, Reason.UNREACHABLE)  # a broken connection looks like the first
+_RETRIED = (Reason.TRUNCATED, *NOT_PUSHED)  # a broken connection looks like the first
 # Each side has tunnels of its own, so a sender may notice much later that a relay has vanished.
 _REROUTE_KEEPALIVES = STALL_KEEPALIVES + 2 * CONNECT_KEEPALIVES
 
 Context = aio.ServicerContext[bytes, bytes]
 Box = Inbox | LetterInbox
-
-
-def _is_measured(header: Header) -> bool:
-    """Return whether the time that a payload takes says something about its link."""
-    return not header.goes_first and header.num_bytes >= MEASURED_BYTES_LEAST
 
 
 class _Stream:
@@ -83,18 +67,18 @@ class _Stream:
         task = asyncio.current_task()
         assert task is not None
         self.task = task
-        self.stopped = self._is_opening = False
+        self.stopped = self._is_opening = self._is_open = False
 
     def stop(self) -> None:
         self.stopped = True
         if not self._is_opening:
             self.task.cancel()
 
-    async def open(self, first_reply: Awaitable[None]) -> None:
-        """Write a reply that may be the first: if that is cancelled, gRPC repeats its headers."""
-        self._is_opening = True
+    async def write(self, reply: Awaitable[None]) -> None:
+        """Write a reply. The first is not cancelled, as gRPC would then repeat its headers."""
+        self._is_opening, self._is_open = not self._is_open, True
         try:
-            await first_reply
+            await reply
         finally:
             self._is_opening = False
         if self.stopped:
@@ -117,7 +101,7 @@ class Receiver:
     process_id: bytes
     limits: Limits
     inbox: Box
-    mailbox: Box
+    letter_inbox: Box
     limiter: RateLimiter
     delay_s: float
     counters: Counters
@@ -152,8 +136,7 @@ class Receiver:
                 if entry.is_coming:
                     entry.stop = stream.stop
                     await self._take(box, entry, context, stream, header)
-                advice = self.data_path.advice(header, self.route_to(sender))
-                await self._reply(context, Reply("accepted", advice=advice))
+                await self._reply(context, Reply("accepted"))
             except Refused as refused:
                 await self._refuse(context, box, entry, stream, refused)
             except asyncio.CancelledError:
@@ -187,7 +170,7 @@ class Receiver:
         box.broken(entry, RetryWait(keepalives * self.limits.keepalive, route.is_restored_soon))
 
     def _box_of(self, header: Header) -> Box:
-        return self.inbox if header.note is None else self.mailbox
+        return self.inbox if header.note is None else self.letter_inbox
 
     async def _header(self, context: Context, connection: Meter) -> Header:
         loop = asyncio.get_running_loop()
@@ -251,36 +234,32 @@ class Receiver:
                 f"{self.limits.payload_max:.0f} are taken. Send it in parts, or raise the method's "
                 f"`payload_vectors_max`",
             )
-        patience_s = 0.0  # a sender that must wait learns it at once, and can send other messages
-        while not await box.admit(entry, patience_s):
-            await stream.open(self._reply(context, Reply("progress", entry.received)))
-            patience_s = self.limits.keepalive / 4
+
+        def reply(answer: Reply) -> Awaitable[None]:
+            return stream.write(self._reply(context, answer))
+
+        period_s = self.limits.keepalive / 4
+        was_held = False  # a sender that must wait learns it at once, and can send other messages
+        while not await box.admit(entry, period_s if was_held else 0.0):
+            await reply(Reply("progress", entry.received))
+            was_held = True
         if entry.error is not None:
             raise refusal_of(entry)
-        if not attempt.is_lent:
-            self.data_path.note_chunks(attempt)
-            if entry.payload is None or entry.arrival is not None:
-                entry.drop_payload()  # it was lent before, and pieces do not arrive in order
-                entry.payload = new_payload(attempt)
-                entry.received = 0
-        await stream.open(self._reply(context, Reply("go", entry.received, self.process_id)))
         stalled = Refused(Reason.SLOW, f"nothing came for {self.limits.keepalive:g} s")
         route = self.route_to(entry.header.sender)
         route.answers()  # connects, so that the answer is known if this transfer stalls
         watchdog = Watchdog(self.limits.keepalive, lambda: box.fail(entry, stalled), route.is_slow)
+        read = partial(self._read, context)
+        end = ReceivingStream(attempt, route, read, reply, watchdog, period_s, self.process_id)
         try:
-            if attempt.is_lent:
-                await self._fetch(entry, context, watchdog)
+            if attempt.is_pushed:
+                await PushReader(end, entry, self.data_path, self.counters).read()
             else:
-                await self._fill(entry, context, watchdog, was_held=patience_s > 0)
-            while (trailer := await context.read()) == WAITS:  # for its turn, with an empty payload
-                watchdog.feed()
+                self.data_path.note_chunks(attempt)
+                connection = self._connections.setdefault(context.peer(), Meter())
+                await ChunkReader(end, entry, self.limiter, connection, was_held).read()
         finally:
             watchdog.stop()
-        if not isinstance(trailer, bytes):
-            raise Refused(Reason.TRUNCATED, "the stream ended before its checksum")
-        self.counters.bytes_received += len(trailer)
-        check_trailer(trailer, entry.checksum)
         await asyncio.sleep(self.delay_s)
         if self.copier is not None and entry.payload is not None:
             await self._move_to_device(entry, self.copier.incoming(entry.payload), context)
@@ -296,125 +275,13 @@ class Receiver:
             copy = await copy.made(self.limits.keepalive / 4, lambda: self._reply(context, sign))
         if entry.is_coming:
             entry.payload = copy
-            entry.arrival = None  # which would keep the bytes in host memory
 
-    async def _fetch(self, entry: IncomingMessage, context: Context, watchdog: Watchdog) -> None:
-        """Read the manifest, have the payload fetched, and report progress to the sender."""
-        arrival = await self._arrival(entry, context, watchdog)
-        route = self.route_to(entry.header.sender)
-        loop = asyncio.get_running_loop()
-        period_s = min(_PROGRESS_S, self.limits.keepalive / 8)
-        wait_s = min(_FIRST_LOOK_S, period_s)
-        reported_at = loop.time()
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await arrival.is_over.wait()
-            wait_s = min(2 * wait_s, period_s)
-            is_over = arrival.is_over.is_set()  # before the bytes are read, which a thread counts
-            if (more := arrival.fetch.moved_bytes - entry.received) > 0:
-                entry.received += more
-                self.counters.bytes_received += more
-                route.received.add(more, loop.time())
-                if _is_measured(entry.header):
-                    route.achieved.add(more, *arrival.period())
-            if is_over:
-                break
-            if more > 0 or arrival.is_outdated():
-                watchdog.feed()
-                if loop.time() - reported_at >= period_s:  # on a fast link a payload needs none
-                    reported_at = loop.time()
-                    await self._reply(context, Reply("progress", entry.received))
-        watchdog.feed()
-        if (error := arrival.fetch.error) is not None:
-            entry.drop_payload()
-            entry.received = 0
-            raise Refused(error.reason, str(error))  # its own traceback would keep the payload
-        if arrival.manifest.is_confirmed:
-            await self._reply(context, Reply("fetched"))
-
-    async def _arrival(
-        self, entry: IncomingMessage, context: Context, watchdog: Watchdog
-    ) -> Arrival:
-        """Read the manifest, and return the payload's fetch: a new one, or an earlier attempt's."""
-
-        async def show_life() -> None:
-            watchdog.feed()
-            await self._reply(context, Reply("progress", entry.received))
-
-        while (frame := await context.read()) == WAITS:
-            await show_life()
+    async def _read(self, context: Context) -> bytes | None:
+        frame = await context.read()
         if not isinstance(frame, bytes):
-            raise Refused(Reason.TRUNCATED, "the stream ended before its manifest")
+            return None
         self.counters.bytes_received += len(frame)
-        manifest = parse_manifest(frame, entry.header)
-        if entry.arrival is None or entry.arrival.manifest != manifest:
-            entry.drop_payload()
-            entry.received = entry.checksum = 0
-            route = self.route_to(entry.header.sender)
-            waiting = self.limits.keepalive / 4, show_life
-            entry.arrival = await self.data_path.fetch(entry.header, manifest, route, waiting)
-            entry.payload = entry.arrival.payload
-        return entry.arrival
-
-    async def _fill(
-        self, entry: IncomingMessage, context: Context, watchdog: Watchdog, *, was_held: bool
-    ) -> None:
-        """Read chunks into the payload's memory, and report progress to the sender.
-
-        Args:
-            was_held: the message has waited for room, while its first chunks arrived.
-        """
-        assert entry.payload is not None
-        raw = raw_bytes(entry.payload)
-        memory = raw.numpy()
-        loop = asyncio.get_running_loop()
-        reported_at = float("-inf")
-        reported_bytes = 0
-        route = self.route_to(entry.header.sender)
-        measured_from = EAGER_BYTES if was_held else 0
-        since = time.monotonic()
-        meters = [self._connections.setdefault(context.peer(), Meter())]
-        if not entry.header.goes_first:
-            meters.append(route.received)
-        while entry.received < entry.header.num_bytes:
-            chunk = await context.read()
-            if not isinstance(chunk, bytes):
-                raise Refused(
-                    Reason.TRUNCATED, f"{entry.received} of {entry.header.num_bytes} bytes"
-                )
-            if chunk != WAITS:
-                await self._put(entry, raw, memory, chunk)
-            now = time.monotonic()
-            if chunk != WAITS and entry.received > measured_from and _is_measured(entry.header):
-                route.achieved.add(len(chunk), since, now)
-            since = now
-            watchdog.feed()
-            for meter in meters:
-                meter.add(len(chunk), loop.time())
-            if loop.time() - reported_at >= _PROGRESS_S or entry.received > 2 * reported_bytes:
-                reported_at = loop.time()
-                reported_bytes = entry.received
-                await self._reply(context, Reply("progress", entry.received))
-
-    async def _put(
-        self, entry: IncomingMessage, raw: Tensor, memory: NDArray[np.uint8], chunk: bytes
-    ) -> None:
-        """Check a chunk, and append it to the payload."""
-        start, end = entry.received, entry.received + len(chunk)
-        if len(chunk) > CHUNK_BYTES_MAX or end > entry.header.num_bytes:
-            raise Refused(Reason.SIZE, f"a chunk of {len(chunk)} bytes at {start}")
-        memory[start:end] = np.frombuffer(chunk, np.uint8)
-        if entry.header.traffic.is_checked and not is_finite_chunk(
-            raw, start, end, entry.header.dtype
-        ):
-            raise Refused(Reason.NOT_FINITE, "the payload holds NaN or infinity")
-        entry.checksum = zlib.crc32(chunk, entry.checksum)
-        entry.received = end
-        self.counters.bytes_received += len(chunk)
-        loop = asyncio.get_running_loop()
-        if (wait_s := self.limiter.receive(len(chunk), loop.time()) - loop.time()) > 0:
-            await asyncio.sleep(wait_s)
+        return frame
 
     # ------------------------------------------------------------------------------------- answers
 

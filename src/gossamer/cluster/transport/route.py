@@ -24,9 +24,10 @@ from gossamer.cluster.relay.detour import Detour
 from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.tunnels import PathKind, Tunnels, worst_path
-from gossamer.cluster.transport.lending import Lending
+from gossamer.cluster.transport.blocks import Grant
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
+from gossamer.cluster.transport.threshold import PushThreshold
 from gossamer.cluster.transport.throughput import Throughput
 from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
 
@@ -49,9 +50,12 @@ class Route:
         ranks_path: the worst path by which other ranks of this site reach it.
         edition: of the peer's certificate; those before it are revoked.
         process_id: the peer's, as far as it is known.
-        eager_bytes: that may still be sent to the peer before it asks for them.
-        chunks_until: the time until which large payloads go in chunks, as it could not fetch one.
-        lending: decides which payloads are large.
+        eager_bytes: that may still be sent to the peer in chunks before it asks for them.
+        grant: that process's newest permission to push; None before its first.
+        early_bytes: of the grant's room that are in use.
+        bytes_under_way: that keep the path from the peer full, as it has measured.
+        chunks_until: the time until which large payloads go in chunks, as one could not be pushed.
+        threshold: decides which payloads are large.
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: limit the messages in flight, by whether they are control messages.
         sent, received: payload that the peer has confirmed, and that has come from it.
@@ -76,8 +80,11 @@ class Route:
         self.process_id = NO_PROCESS_ID
         self.eager_bytes = EAGER_BYTES_MAX
         self.chunks_until = 0.0
-        self.lending = Lending()
-        self.logged_factor: float | None = None  # of `lending`, so that only changes are logged
+        self.grant: Grant | None = None
+        self.early_bytes = 0
+        self.bytes_under_way = 0
+        self.threshold = PushThreshold()
+        self.logged_factor: float | None = None  # of `threshold`, so that only changes are logged
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
         self._connects_until = 0.0  # the control connection, for the first time
@@ -100,6 +107,11 @@ class Route:
     def server(self) -> Server:
         """Return the peer's gRPC server."""
         return Server(address=self.address or "", tls_name=host_name(self.name, self.edition))
+
+    def forget_process(self) -> None:
+        """Note that another process may answer at the peer's address from now on."""
+        self.process_id = NO_PROCESS_ID
+        self.grant = None
 
     def channel(self, control: bool) -> aio.Channel | None:
         """Return an open or opening connection; None if no address is known."""

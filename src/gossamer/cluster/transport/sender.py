@@ -1,54 +1,47 @@
 """The sending end of a stream: one message, from `send` to the receiver's verdict.
 
-The size of chunks follows the rate that the receiver confirms, so that a slow link still shows
-progress.
+`Sending` keeps retries, withdrawal and verdict. The payload is left to a `Writer`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol
 
 import grpc
 from grpc import aio
 from torch import Tensor
 
 from gossamer.cluster.net.channels import cancellable
+from gossamer.cluster.transport.chunked import ChunkWriter
 from gossamer.cluster.transport.copier import Copy
-from gossamer.cluster.transport.data_path import DataPath, Loan, Waiting
-from gossamer.cluster.transport.pacing import RateLimiter, Turn, Watchdog
-from gossamer.cluster.transport.pieces import pack_manifest
+from gossamer.cluster.transport.data_path import DataPath
+from gossamer.cluster.transport.pacing import RateLimiter, Watchdog
+from gossamer.cluster.transport.pushed import PushWriter
 from gossamer.cluster.transport.route import Route
+from gossamer.cluster.transport.stream import Counters, SendingStream
 from gossamer.cluster.transport.wire import (
-    CHUNK_BYTES_MAX,
-    EAGER_BYTES,
     NO_PROCESS_ID,
+    NOT_PUSHED,
     Header,
     Reason,
     Refused,
     Reply,
-    chunk_of,
     pack_header,
-    pack_trailer,
     parse_reply,
 )
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
-from gossamer.utils.tensors import raw_bytes
 
 _log = logging.getLogger(__name__)
 
 SERVICE = "gossamer.Transport"
 MESSAGE, WITHDRAW = "Message", "Withdraw"
 TAKEN, WITHDRAWN = b"T", b"W"  # the answers to a withdrawal
-WAITS = b""  # an empty chunk: the sender is alive, but copies the payload or waits its turn
 
-_LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
-_CHUNK_S = 0.125  # a chunk takes about so long, as the receiver sees progress in whole chunks only
-_LEAST_PACED_BYTES = 1 << 10
-_PACED_PIECE_S = 0.01  # the duration of a piece on a rate-limited link
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
 
 _PERMANENT = ("ssl_error_ssl", "certificate", "verification")
@@ -57,24 +50,27 @@ RPC_ERRORS = (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError)
 """The errors that gRPC raises for a stream that has ended."""
 
 
-@dataclass
-class Counters:
-    """Counts of a transport's work so far.
+class Writer(Protocol):
+    """The way of one payload to its receiver, across attempts.
 
-    Args:
-        bytes_sent, bytes_received: frames handed to and taken from gRPC, headers and replies
-            included, and lent bytes that were fetched; TLS and framing add up to half a percent.
-        delivered, taken_in: messages accepted by others, and accepted here.
-        retries: attempts after a connection broke, or a lent payload could not be fetched.
-        refused: messages that were refused here, by reason.
+    Attributes:
+        failure: why it has given up, and broken its stream.
     """
 
-    bytes_sent: int = 0
-    bytes_received: int = 0
-    delivered: int = 0
-    taken_in: int = 0
-    retries: int = 0
-    refused: dict[str, int] = field(default_factory=dict)
+    is_pushed: bool
+    failure: Refused | None
+
+    async def write(self, stream: SendingStream, payload: Tensor | Copy) -> None:
+        """Write all frames after the header."""
+
+    def note_reply(self, stream: SendingStream, reply: Reply) -> None:
+        """Note a "go" or progress. Raises `Refused` if it is malformed."""
+
+    def end_attempt(self) -> None:
+        """Note that the stream has ended."""
+
+    def end(self) -> None:
+        """Let go of the payload, which its owner may write to at once."""
 
 
 class _Broken(Exception):
@@ -122,8 +118,8 @@ class Sending:
         self._after = tuple(after)
         self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
-        self._is_lent = sender.data_path.lends(header, route)
-        self._loan: Loan | None = None  # it outlasts a stream that breaks
+        self._writer = self._new_writer(is_pushed=sender.data_path.pushes(header, route))
+        self._why_chunks: Refused | None = None  # of a push that has failed, until the peer answers
         loop = asyncio.get_running_loop()
         self._done: asyncio.Future[None] = loop.create_future()
         self._done.add_done_callback(_mark_read)
@@ -134,9 +130,6 @@ class Sending:
         self.is_written = False  # all bytes have left this process's memory in this attempt
         self._on_written: Callable[[], None] | None = None
         self._moved = -1  # bytes that the receiver has confirmed
-        self._borrowed = 0
-        self._go: asyncio.Future[int] | None = None  # the offset to send from
-        self._turn: Turn | None = None
         self._task = loop.create_task(self._run(), name=f"send {header.tag} to {route.worker}")
         sender.background(self._task)
 
@@ -169,7 +162,7 @@ class Sending:
             self._done = asyncio.get_running_loop().create_future()
             self._done.add_done_callback(_mark_read)
         self._payload = None
-        self._end_loan()
+        self._writer.end()
         withdraws = self._begun and not self._withdrawing and not isinstance(error, PeerLost)
         withdraws = withdraws and self.header.note is None  # a letter ends with its stream
         if at_once or not withdraws:
@@ -178,11 +171,6 @@ class Sending:
             self._withdrawing = True
             loop = asyncio.get_running_loop()
             self._sender.background(loop.create_task(self._withdraw(error)))
-
-    def _end_loan(self) -> None:
-        if self._loan is not None:
-            self._loan.end()
-            self._loan = None
 
     async def settled(self) -> None:
         """Wait until the message has arrived or failed."""
@@ -230,7 +218,7 @@ class Sending:
                 self._done.set_result(None)
         finally:
             self._payload = None
-            self._end_loan()
+            self._writer.end()
             if not self._done.done() and not self._withdrawing:
                 self._done.set_exception(LinkFailed("the transport was closed"))
 
@@ -248,13 +236,11 @@ class Sending:
                 try:
                     with cancellable():
                         verdict = await self._attempt()
-                    if verdict.reason is Reason.UNREACHABLE and self._is_lent:
-                        self._fall_back(verdict.text)
-                        watchdog.feed()
-                        continue
-                    if verdict.reason is not Reason.GONE or verdict.kind == "accepted":
+                    if verdict.reason in NOT_PUSHED and self._writer.is_pushed:
+                        self._writer.failure = Refused(verdict.reason, verdict.text)
+                    elif verdict.reason is not Reason.GONE or verdict.kind == "accepted":
                         break
-                    trouble = verdict.text  # it may not know yet that we are back
+                    trouble = verdict.text  # if GONE, it may not know yet that we are back
                 except _Broken as broken:
                     trouble = str(broken)
                     if broken.permanent and not self._route.may_be_stranger:
@@ -263,6 +249,10 @@ class Sending:
                             f"does not trust ours: {self._route.why_unreached() or trouble}"
                         ) from None
                 _log.debug("retrying %s to %s: %s", self.header.tag, self._route.name, trouble)
+                if self._writer.failure is not None:
+                    self._start_over(self._writer.failure)
+                    if not self._writer.is_pushed:
+                        continue  # at once: only during an attempt is a stall excused
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _BACKOFF_MAX_S)
         except asyncio.CancelledError:
@@ -278,12 +268,20 @@ class Sending:
         if verdict.kind == "refused":
             raise error_of(verdict.reason, f"worker {self._route.worker}: {verdict.text}")
 
-    def _fall_back(self, why: str) -> None:
-        """Send the payload in chunks from now on, from its first byte."""
-        self._sender.data_path.fall_back(self._route, why)
-        self._is_lent = False
-        self._end_loan()
-        self._moved = -1
+    def _new_writer(self, *, is_pushed: bool) -> Writer:
+        if is_pushed:
+            return PushWriter(self._route, self._sender.data_path)
+        return ChunkWriter(self._route, self._sender.limiter)
+
+    def _start_over(self, failure: Refused) -> None:
+        """Send a payload from its first byte, after a push has failed. Raises a final failure."""
+        if failure.reason not in NOT_PUSHED:
+            raise failure
+        self._writer.end()
+        self._writer = self._new_writer(is_pushed=failure.reason is Reason.INTERRUPTED)
+        if not self._writer.is_pushed:
+            self._why_chunks = failure
+            self._moved = -1
 
     def _is_excused(self, fed_at: float) -> bool:
         """Return whether to keep waiting. Between attempts, answered pings are no reason to."""
@@ -304,25 +302,27 @@ class Sending:
             self.header,
             receiver_process_id=self._route.process_id,
             retry=self._begun,
-            is_lent=self._is_lent,
+            is_pushed=self._writer.is_pushed,
         )
         self._sender.counters.retries += self._begun
-        self._go = asyncio.get_running_loop().create_future()
         self._begun = True
         self.is_written = False
         method: aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
             f"/{SERVICE}/{MESSAGE}"
         )
         call: aio.StreamStreamCall[bytes, bytes] = method()
-        writer = asyncio.get_running_loop().create_task(self._write(call, header))
+        assert self._watchdog is not None
+        put, period_s = partial(self._put, call), self._sender.keepalive_s / 4
+        stream = SendingStream(header, put, call.cancel, self._watchdog, period_s)
+        writer = asyncio.get_running_loop().create_task(self._write(call, stream))
         verdict: Reply | None = None
         self._is_attempting = True
         self._attempted_at = asyncio.get_running_loop().time()
         try:
-            verdict = await self._read(call)
+            verdict = await self._read(call, stream)
             if verdict.kind == "accepted":
                 self._confirm(header.num_bytes)
-                self._learn_from(verdict)
+                self._note_accepted()
                 self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
             return verdict
         except RPC_ERRORS as error:
@@ -330,21 +330,22 @@ class Sending:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling() == 0:  # the call was cancelled, not we
-                raise _Broken("the receiver ended the stream") from None
+                who = "the receiver" if self._writer.failure is None else "a failed push"
+                raise _Broken(f"{who} ended the stream") from None
             raise
         finally:
             self._is_attempting = False
             writer.cancel()
             if verdict is None or verdict.kind != "accepted":
                 call.cancel()
-            await asyncio.wait([writer])
-            self._give_back()
+            if not writer.done():
+                await asyncio.wait([writer])
+            self._writer.end_attempt()
             if not writer.cancelled() and (failure := writer.exception()) is not None:
                 raise failure
 
-    async def _read(self, call: aio.StreamStreamCall[bytes, bytes]) -> Reply:
+    async def _read(self, call: aio.StreamStreamCall[bytes, bytes], stream: SendingStream) -> Reply:
         """Read replies, and return the verdict."""
-        assert self._watchdog is not None and self._go is not None
         while True:
             frame = await call.read()
             if not isinstance(frame, bytes):
@@ -352,169 +353,60 @@ class Sending:
             self._sender.counters.bytes_received += len(frame)
             try:
                 reply = parse_reply(frame)
+                if reply.kind in ("accepted", "refused"):
+                    return reply
+                self._writer.note_reply(stream, reply)
             except Refused as refused:
                 raise LinkFailed(f"worker {self._route.worker}: {refused}") from None
-            if reply.kind in ("accepted", "refused"):
-                return reply
-            if reply.kind == "fetched" and self._loan is not None:
-                self._loan.is_read.set()
             if reply.kind == "go":
-                now = asyncio.get_running_loop().time()
-                self._route.lending.note_round_trip(now - self._attempted_at)
-                self._give_back()
-                if self._route.process_id == NO_PROCESS_ID:
-                    self._route.process_id = reply.process_id
-                if not self._go.done():
-                    self._go.set_result(reply.num_bytes)
+                self._note_go(stream, reply)
                 if reply.num_bytes <= self._moved:
                     continue  # a connection that breaks again and again moves nothing
-            elif not self._go.done() and self._turn is not None:
-                self._turn.end()  # there is no room for it, but perhaps for one behind it
             self._confirm(reply.num_bytes)
-            self._watchdog.feed()
+            stream.watchdog.feed()
 
-    def _learn_from(self, verdict: Reply) -> None:
+    def _note_go(self, stream: SendingStream, reply: Reply) -> None:
+        now = asyncio.get_running_loop().time()
+        self._route.threshold.note_round_trip(now - self._attempted_at)
+        if self._route.process_id == NO_PROCESS_ID:
+            self._route.process_id = reply.process_id
+        if not stream.go.done():
+            stream.go.set_result(reply.num_bytes)
+        if self._why_chunks is not None:  # the peer is alive, so its data port is at fault
+            self._sender.data_path.fall_back(self._route, self._why_chunks)
+            self._why_chunks = None
+
+    def _note_accepted(self) -> None:
         """Note what an accepted message says about the path."""
         now = asyncio.get_running_loop().time()
-        if self._is_lent:
-            self._route.lending.note_advice(verdict.advice, now)
+        if self._writer.is_pushed:
+            self._sender.data_path.note_delivered(self._route)
         elif not self._control:
-            self._route.lending.note_chunks(now - self._attempted_at, now)
+            self._route.threshold.note_chunks(now - self._attempted_at, now)
 
     def _confirm(self, num_bytes: int) -> None:
         """Record that the receiver has `num_bytes` of the payload."""
         if not self._control:
             now = asyncio.get_running_loop().time()
             self._route.sent.add(num_bytes - max(self._moved, 0), now)
-        if self._is_lent:
+        if self._writer.is_pushed:
             self._sender.counters.bytes_sent += max(num_bytes - max(self._moved, 0), 0)
         self._moved = max(self._moved, num_bytes)
 
-    async def _write(self, call: aio.StreamStreamCall[bytes, bytes], header: Header) -> None:
+    async def _write(self, call: aio.StreamStreamCall[bytes, bytes], stream: SendingStream) -> None:
         """Write header, payload and trailer. Errors of the stream are left to `_read`."""
         payload = self._payload
         if payload is None:
             return  # abandoned before this attempt began
-        waiting = self._sender.keepalive_s / 4, lambda: self._put(call, WAITS)
-        checksum = 0
-        turn = self._turn = Turn(self._route.turn)
         try:
-            await self._put(call, pack_header(header))
-            if header.is_lent and isinstance(payload, Copy) and payload.sharded is not None:
-                payload = payload.sharded
-            if isinstance(payload, Copy):
-                payload = await payload.made(*waiting)
-            if header.is_lent:
-                await self._lend(call, payload, waiting)
-            else:
-                if not self._control:
-                    await turn.take(*waiting)
-                checksum = await self._put_payload(call, raw_bytes(payload), header)
-            await self._put(call, pack_trailer(checksum))
+            await stream.put(pack_header(stream.header))
+            await self._writer.write(stream, payload)
             self.is_written = True
             if self._on_written is not None:
                 self._on_written()
             await call.done_writing()
         except RPC_ERRORS:
             pass  # `_read` has the reason, or the verdict that made the receiver hang up
-        finally:
-            turn.end()
-
-    async def _lend(
-        self, call: aio.StreamStreamCall[bytes, bytes], payload: Tensor, waiting: Waiting
-    ) -> None:
-        """Write the manifest, and wait until the receiver has had all bytes."""
-        if self._loan is None:
-            try:
-                self._loan = await self._sender.data_path.lend(payload, self._route, waiting)
-            except Refused as refused:
-                call.cancel()
-                if refused.reason is not Reason.UNREACHABLE:
-                    raise
-                self._fall_back(str(refused))  # for the next attempt
-                raise asyncio.CancelledError from None
-        loan = self._loan
-        if self._payload is None:  # it was abandoned in this instant
-            self._end_loan()
-            raise asyncio.CancelledError
-        await self._put(call, pack_manifest(loan.manifest))
-        await loan.is_read.wait()
-
-    async def _put_payload(
-        self, call: aio.StreamStreamCall[bytes, bytes], raw: Tensor, header: Header
-    ) -> int:
-        """Send the chunks that the receiver lacks, and return the checksum of all."""
-        go = self._go
-        assert go is not None
-        checksum = 0
-        position = 0
-        if not header.retry:  # beginning before the receiver answers saves a round trip
-            position = raw.numel() if self._control else min(self._borrow(), raw.numel())
-            checksum = await self._put_chunks(call, raw, 0, position, checksum)
-        if position < raw.numel() or header.retry:
-            offset = await go
-            if header.retry:
-                checksum, position = await self._skip(raw, offset)
-            checksum = await self._put_chunks(call, raw, position, raw.numel(), checksum)
-        return checksum
-
-    def _borrow(self) -> int:
-        """Reserve bytes to send before the receiver's "go"; `_give_back` releases them."""
-        self._borrowed = min(EAGER_BYTES, self._route.eager_bytes)
-        self._route.eager_bytes -= self._borrowed
-        return self._borrowed
-
-    def _give_back(self) -> None:
-        self._route.eager_bytes += self._borrowed
-        self._borrowed = 0
-
-    async def _put_chunks(
-        self,
-        call: aio.StreamStreamCall[bytes, bytes],
-        raw: Tensor,
-        position: int,
-        until: int,
-        checksum: int,
-    ) -> int:
-        """Send the bytes from `position` to `until`, and return the updated checksum."""
-        while position < until:
-            end = min(until, position + self._next_chunk_bytes())
-            await self._pace(end - position)
-            chunk = chunk_of(raw, position, end)
-            checksum = zlib.crc32(chunk, checksum)
-            await self._put(call, chunk)
-            position = end
-        return checksum
-
-    async def _skip(self, raw: Tensor, offset: int) -> tuple[int, int]:
-        """Return the checksum of the bytes that the receiver already has, and their end."""
-        checksum = 0
-        position = 0
-        while position < offset:
-            end = min(offset, position + CHUNK_BYTES_MAX)
-            checksum = zlib.crc32(chunk_of(raw, position, end), checksum)
-            position = end
-            await asyncio.sleep(0)
-        return checksum, position
-
-    def _next_chunk_bytes(self) -> int:
-        """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
-        rate = self._route.sent.recent_bytes(asyncio.get_running_loop().time())
-        fitting = min(max(rate * _CHUNK_S, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
-        piece = max(self._sender.limiter.piece_bytes(_PACED_PIECE_S), _LEAST_PACED_BYTES)
-        return int(min(fitting, piece))
-
-    async def _pace(self, num_bytes: int) -> None:
-        """Wait until the rate limit lets `num_bytes` pass."""
-        loop = asyncio.get_running_loop()
-        if self._sender.limiter.rate is None or self._control:
-            return
-        when = self._sender.limiter.send(num_bytes, loop.time())
-        patience_s = self._sender.keepalive_s / 4
-        while (left := when - loop.time()) > 0:
-            await asyncio.sleep(min(left, patience_s))
-            if left > patience_s and self._watchdog is not None:
-                self._watchdog.feed()  # this wait is our own, not a stall of the peer
 
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
         """Write a frame."""

@@ -1,18 +1,18 @@
 """The data path of a site: large payloads go from its ranks to the ranks of its peers.
 
-Rank 0 keeps the streams of the messages. It has the ranks lend and fetch (`ranks`), and
-polls them for their progress. Its calls wait for other work of the ranks, so a thread makes them.
+Rank 0 keeps the streams of the messages. One call has the `ranks` push or expect a payload, and
+their notices tell it the outcome. Calls wait for other work of the ranks, so a thread makes them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -20,37 +20,50 @@ from torch import Tensor
 
 from gossamer import sharding
 from gossamer.cluster.net.addresses import network_id, split_address
-from gossamer.cluster.relay.tunnels import worst_path
+from gossamer.cluster.relay.tunnels import PathKind, worst_path
 from gossamer.cluster.transport import ranks
-from gossamer.cluster.transport.data_path import Arrival, DataPath, Loan, Waiting
+from gossamer.cluster.transport.arrivals import Progress
+from gossamer.cluster.transport.blocks import DataPort, Manifest, pack_grant
+from gossamer.cluster.transport.data_path import Arrival, DataPath, Departure, call_in
 from gossamer.cluster.transport.ends import DataEnds
-from gossamer.cluster.transport.pieces import DataPort, Manifest, pack_manifest
-from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
-from gossamer.cluster.transport.wire import ID_BYTES, Advice, Header, Reason, Refused
+from gossamer.cluster.transport.growth import SHORT_S
+from gossamer.cluster.transport.lane import OnPushed
+from gossamer.cluster.transport.route import Route
+from gossamer.cluster.transport.stream import Waiting
+from gossamer.cluster.transport.wire import DAMAGES, ID_BYTES, Header, Reason, Refused
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.sharding import ShardedTensor, ShardGroup
+from gossamer.sharding import Placement, ShardedTensor, ShardGroup
 
 R = TypeVar("R")
 
-_POLL_S, _POLL_MAX_S = 0.002, 0.05  # the pauses grow while no transfer begins or ends
 _CLOSE_S = 5.0
 _ADVICE = (
     "Large payloads go through this site's rank 0 instead, which is slower and needs memory "
     "for them. For each rank to exchange its own part, let the machines of all sites connect to "
-    "any port of each other, and put a site's certificate at the same path on each of its machines"
+    "each other's data ports (--data-port, or data_port of gm.join), and put a site's certificate "
+    "at the same path on each of its machines"
 )
 
 
 @dataclass(eq=False)
-class _SiteFetch:
-    """The fetches of all ranks for one payload; implements `Fetching`."""
+class _SitePush:
+    """The pushes of all ranks for one payload."""
 
-    cancel: Callable[[], None]
     route: Route
-    moved_bytes: int = 0
-    lasted_s: float = 0.0
-    error: Refused | None = None
-    is_over: asyncio.Event = field(default_factory=asyncio.Event)
+    report: OnPushed
+    busy: set[int]  # the ranks whose bytes have not all left
+    is_held: bool
+    call: Future[Any] = field(init=False)  # the newest
+    paths: list[PathKind] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class _SiteArrival:
+    """The arrivals of all ranks for one payload."""
+
+    arrival: Arrival
+    busy: set[int]  # the ranks that await blocks
+    parts: dict[int, Progress] = field(default_factory=dict)
 
 
 class SitePath(DataPath):
@@ -75,148 +88,281 @@ class SitePath(DataPath):
         self._group = group
         self._fail = fail
         self._rate = ends.up.rate
+        self._sharers = [0, 0]  # the ranks that send, and that receive
         self._name = f"data path {os.urandom(ID_BYTES).hex()}"
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="site-path")
-        self._is_set_up = False
-        self._numbers = itertools.count()
-        self._loans: set[str] = set()  # their tokens; membership tests only
-        self._fetches: dict[int, _SiteFetch] = {}  # by number
-        self._ended_loans: list[str] = []  # of which the ranks are yet to learn
-        self._ended_fetches: list[int] = []
-        self._poller: asyncio.Task[None] | None = None
-        self._changed = asyncio.Event()
-        self._polled_at: float | None = None  # while a poll is under way
-        self._why_chunks = "it does not offer a data port"
-        self._is_closed = False
+        self._machines: list[str] = []  # of the ranks, once they are set up
+        self._ports: tuple[DataPort, ...] = ()
+        self._pushes: dict[str, _SitePush] = {}  # by token
+        self._arrivals: dict[str, _SiteArrival] = {}
+        self._ended: dict[str, bool] = {}  # pushes, of which the ranks learn with the next one
+        self._why_chunks = "its own warning has the cause"
+        self._is_used = self._is_closed = False
+
+    async def start(self, address: str, data_port: int | None) -> None:
+        self._loop = asyncio.get_running_loop()
+        await super().start(address, data_port)
+        if self._number is not None:
+            try:
+                await asyncio.wrap_future(self._submit(partial(self._reserve_ports, self._number)))
+            except OSError as error:
+                raise ConfigError(f"the ranks cannot open their data ports: {error}") from None
+
+    def _reserve_ports(self, first: int) -> None:
+        machines = self._machines
+        numbers = [first + machines[:rank].count(machines[rank]) for rank in range(len(machines))]
+        self._group.call(ranks.reserve_port, self._name, numbers)
+
+    async def close(self) -> None:
+        if self._is_used and not self._is_closed:
+            self._is_closed = True
+            with contextlib.suppress(RunFailed, TimeoutError):  # they close with their group then
+                async with asyncio.timeout(_CLOSE_S):
+                    closed = self._thread.submit(self._group.call, ranks.close, self._name)
+                    await asyncio.wrap_future(closed)
+        self._is_closed = True
+        self._thread.shutdown(wait=False, cancel_futures=True)
+        await super().close()
 
     # -------------------------------------------------------------------------------------- sending
 
     def _is_large(self, header: Header, factor: float = 1) -> bool:
         return super()._is_large(header, min(factor, 1))  # chunks would pass through this process
 
-    async def lend(self, payload: Tensor, route: Route, waiting: Waiting) -> Loan:
+    def manifest(self, payload: Tensor, route: Route) -> Manifest:
+        manifest = super().manifest(payload, route)
         if not isinstance(payload, ShardedTensor):
-            return await super().lend(payload, route, waiting)
-        token = os.urandom(ID_BYTES)
-        loan = {
-            "token": token.hex(),
-            "borrower": route.name,
-            "edition": route.edition,
-            "peer_host": split_address(route.address or self.address)[0],
-        }
-        end = partial(self._end_loan, token.hex())
-        try:
-            work = partial(self._group.call, ranks.lend, self._name, payload, loan)
-            answers = await self._on_ranks(work, waiting)
-            ports = tuple(DataPort(address, bytes.fromhex(id_)) for address, id_ in answers)
-            if self.ends.tunnels is not None:
-                for port in ports:
-                    self.ends.tunnels.forward(port.address, port.port_id)
-            lengths, owners = payload.placement.lengths.tolist(), payload.placement.ranks.tolist()
-            manifest = Manifest(token, ports, tuple(lengths), tuple(owners), is_confirmed=True)
-            if len(pack_manifest(manifest)) > FRAME_BYTES_MAX:
-                raise Refused(Reason.UNREACHABLE, f"{len(lengths)} ranges are too many to list")
-        except BaseException:  # mostly a cancellation; some ranks may have lent it
-            end()
-            raise
-        self._loans.add(token.hex())
-        self._poll_soon()
-        return Loan(manifest, end)
-
-    def _end_loan(self, token: str) -> None:
-        self._loans.discard(token)
-        self._ended_loans.append(token)
-        self._poll_soon()
-
-    def _fallback_warning(self, route: Route, why: str) -> str:
-        return f"worker {route.worker} cannot fetch from the ranks of this site ({why}). {_ADVICE}"
-
-    # ------------------------------------------------------------------------------------ receiving
-
-    def advice(self, header: Header, route: Route) -> Advice:
-        advice = super().advice(header, route)
-        return Advice.AS_USUAL if advice is Advice.LEND_LESS else advice
+            return manifest
+        lengths, owners = payload.placement.lengths.tolist(), payload.placement.ranks.tolist()
+        size = self._group.size
+        return replace(manifest, num_ranks=size, lengths=tuple(lengths), ranks=tuple(owners))
 
     def bytes_under_way(self, route: Route) -> int:
         return self._group.size * super().bytes_under_way(route)  # each rank has a path like ours
 
+    def bytes_before_go(self, route: Route) -> int:
+        path = self.ends.path(route.name)
+        if path is not None and path.round_trip_s < SHORT_S:
+            return 0  # the round trip costs less than a second call
+        return super().bytes_before_go(route)
+
+    def push(
+        self, token: bytes, payload: Tensor, route: Route, share: float, report: OnPushed
+    ) -> Departure:
+        if not isinstance(payload, ShardedTensor):
+            return super().push(token, payload, route, share, report)
+        assert route.grant is not None
+        order = {
+            "token": token.hex(),
+            "server": route.server.model_dump(),
+            "grant": pack_grant(route.grant).hex(),
+            "share": share,
+            "ended": self._ended,
+        }
+        self._ended = {}
+        busy = set(payload.placement.ranks.tolist())
+        push = self._pushes[token.hex()] = _SitePush(route, report, busy, is_held=share < 1)
+        self._share_rate()
+        push.call = self._order(ranks.push, payload, order, on_error=report)
+        return Departure(
+            partial(self._release, token.hex()),
+            partial(self._end, token.hex()),
+            lambda: not push.call.done(),
+        )
+
+    def _release(self, token: str) -> None:
+        push = self._pushes[token]
+        if push.is_held:
+            push.is_held = False
+            push.call = self._order(ranks.release, token, on_error=push.report)
+
+    def _end(self, token: str, had_go: bool) -> None:
+        if self._pushes.pop(token).busy or not had_go:
+            self._order(ranks.end, {token: had_go})
+        else:
+            self._ended[token] = True
+        self._share_rate()
+
+    def _note_pushed(self, push: _SitePush, rank: int, trouble: str | None, path: PathKind) -> None:
+        if trouble is not None:
+            push.report(Refused(Reason.UNREACHABLE, trouble))
+            return
+        push.busy.remove(rank)
+        push.paths.append(path)
+        if not push.busy:
+            push.route.ranks_path = worst_path(push.paths)
+            push.report(None)
+
+    def _fallback_warning(self, route: Route, why: str) -> str:
+        return f"the ranks of this site cannot push to worker {route.worker} ({why}). {_ADVICE}"
+
+    # ------------------------------------------------------------------------------------ receiving
+
     def note_chunks(self, header: Header) -> None:
-        if self._is_large(header):
+        if self._is_large(header) and self._behind is None:
             self._warn_once(
-                f"the ranks of this site cannot fetch from worker {header.sender} "
+                f"worker {header.sender} cannot push to the ranks of this site "
                 f"({self._why_chunks}). {_ADVICE}"
             )
 
-    async def fetch(
+    async def _open_ports(self, route: Route, waiting: Waiting) -> tuple[DataPort, ...]:
+        if not self._ports:
+            peer_host = split_address(route.address or self.address)[0]
+            work = partial(self._group.call, ranks.open_port, self._name, peer_host, self._behind)
+            answers = await self._result(work, waiting)
+            ports = {DataPort(public, bytes.fromhex(id_)): local for public, id_, local in answers}
+            if self.ends.tunnels is not None:
+                for port, local in ports.items():
+                    self.ends.tunnels.forward(port.address, local, port.port_id)
+            self._ports = tuple(ports)
+        return self._ports
+
+    async def expect(
         self, header: Header, manifest: Manifest, route: Route, waiting: Waiting
-    ) -> Arrival:
-        self._check_addresses(manifest)
-        number = next(self._numbers)
-        message = {
-            "manifest": pack_manifest(manifest).hex(),
+    ) -> tuple[Tensor, Arrival]:
+        """Have the ranks allocate a payload; see `DataPath.expect`.
+
+        It lies as it did at its sender, or in proportion, so that each rank's part usually meets
+        its part of the vectors that the payload is combined with.
+        """
+        source = Placement.of(manifest.lengths, manifest.ranks)
+        placement = source.for_ranks(manifest.num_ranks, self._group.size)
+        token = manifest.token.hex()
+        sender, edition = self._certificate_of(route)
+        order = {
+            "token": token,
+            "sender": sender,
+            "edition": edition,
             "dtype": header.dtype,
             "is_checked": header.traffic.is_checked,
-            "peer": route.server.model_dump(),
         }
 
         def begin() -> Tensor:
-            flat = sharding.call(self._group, ranks.fetch, self._name, number, message)
-            return flat.view(header.shape)
+            flat = sharding.call(self._group, ranks.expect, self._name, placement, order)
+            return flat if len(header.shape) == 1 else flat.view(header.shape)
 
-        fetch = _SiteFetch(partial(self._end_fetch, number), route)
+        if token in self._arrivals:
+            raise Refused(Reason.INTERRUPTED, "another stream has its blocks")
+        arrival = Arrival(manifest.token, partial(self._cancel, sender, token))
+        self._arrivals[token] = _SiteArrival(arrival, set(placement.ranks.tolist()))
+        self._share_rate()
         try:
-            payload = await self._on_ranks(begin, waiting)
+            return await self._result(begin, waiting), arrival
         except BaseException:  # mostly a cancellation; some ranks may have begun
-            self._ended_fetches.append(number)
-            self._poll_soon()
+            arrival.cancel()
             raise
-        self._fetches[number] = fetch
-        self._poll_soon()
-        return Arrival(
-            manifest, payload, fetch, fetch.is_over, self._is_outdated, lambda: fetch.lasted_s
+
+    def _cancel(self, sender: str | None, token: str) -> None:
+        if self._arrivals.pop(token, None) is not None:
+            self._order(ranks.cancel, sender, token)
+            self._share_rate()
+
+    def _note_taken(self, site: _SiteArrival, rank: int, part: Progress, at: float) -> None:
+        site.parts[rank] = part
+        if part.is_over:
+            site.busy.discard(rank)
+        parts = site.parts.values()
+        errors = [each.error for each in parts if each.error is not None]
+        is_stuck = any(error.reason not in DAMAGES for error in errors)
+        if not site.busy:
+            del self._arrivals[site.arrival.token.hex()]
+        elif is_stuck:
+            site.arrival.cancel()
+        whole = Progress(
+            sum(each.moved_bytes for each in parts),
+            max(each.seconds for each in parts),
+            not site.busy or is_stuck,
+            next(iter(errors), None),
         )
+        site.arrival.report(whole, at)
 
-    def _end_fetch(self, number: int) -> None:
-        if self._fetches.pop(number, None) is not None:
-            self._ended_fetches.append(number)
-            self._poll_soon()
+    # ---------------------------------------------------------------------------- calls and notices
 
-    def _is_outdated(self) -> bool:
-        now = asyncio.get_running_loop().time()
-        return self._polled_at is not None and now - self._polled_at > _POLL_MAX_S
+    def _hear(self, rank: int, notice: Any) -> None:
+        """See `OnNotice`."""
+        call_in(self._loop, self._note, rank, notice, time.monotonic())
 
-    # ------------------------------------------------------------------------------ calls and polls
+    def _note(self, rank: int, notice: Any, at: float) -> None:
+        match notice:
+            case None if self._pushes or self._arrivals:
+                self._order(ranks.end, {})  # any call fails now, with the cause
+            case [ranks.PUSHED, token, trouble, path] if token in self._pushes:
+                self._note_pushed(self._pushes[token], rank, trouble, path)
+            case [ranks.TAKEN, token, numbers, error] if token in self._arrivals:
+                refused = None if error is None else Refused(Reason(error[0]), error[1])
+                part = Progress(*numbers)._replace(error=refused)
+                self._note_taken(self._arrivals[token], rank, part, at)
+        self._share_rate()
 
-    async def _on_ranks(self, work: Callable[[], R], waiting: Waiting) -> R:
-        """Return the result of a call, which sets the ranks up first. Raises `Refused`."""
-        if self._is_closed:
-            raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
+    def _share_rate(self) -> None:
+        """Divide a limited rate among the ranks that have work; with none, chunks get it all."""
+        if self._rate is not None:
+            ways = self._pushes.values(), self._arrivals.values()
+            sharers = [len({rank for each in way for rank in each.busy}) for way in ways]
+            if sharers != self._sharers:
+                self._sharers = sharers
+                self._order(ranks.limit_rates, *(self._rate / (count or 1) for count in sharers))
+
+    def _order(
+        self, function: Callable[..., None], *args: Any, on_error: OnPushed = lambda _: None
+    ) -> Future[Any]:
+        """Call the ranks, without waiting here."""
+
+        def note(error: BaseException) -> None:
+            on_error(self._refusal_of(error))
+
+        def check(call: Future[Any]) -> None:
+            if not call.cancelled() and (error := call.exception()) is not None:
+                call_in(self._loop, note, error)
+
+        call = self._submit(partial(self._group.call, function, self._name, *args))
+        call.add_done_callback(check)
+        return call
+
+    async def _result(self, work: Callable[[], R], waiting: Waiting) -> R:
+        """Return the result of a call. Raises `Refused`."""
         period_s, meanwhile = waiting
-        done = asyncio.wrap_future(self._thread.submit(self._set_up_and, work))
+        done = asyncio.wrap_future(self._submit(work))
         try:
             while not (await asyncio.wait([done], timeout=period_s))[0]:
                 await meanwhile()
+            if (error := done.exception()) is not None:
+                raise self._refusal_of(error)
             return done.result()
-        except (ConfigError, OSError) as error:
-            self._why_chunks = str(error)
-            raise Refused(Reason.UNREACHABLE, str(error)) from None
-        except MemoryError as error:
-            raise Refused(Reason.SIZE, f"no memory for the payload: {error}") from None
-        except RunFailed as error:
-            self._fail(error)
-            raise Refused(Reason.CLOSING, str(error)) from None
         finally:
             done.cancel()
 
+    def _refusal_of(self, error: BaseException) -> Refused:
+        """Return what a call's error means for its message. An unforeseen one ends the worker."""
+        if isinstance(error, Refused):
+            return error
+        if isinstance(error, ConfigError | OSError):
+            self._why_chunks = str(error)
+            return Refused(Reason.UNREACHABLE, str(error))
+        if isinstance(error, MemoryError):
+            return Refused(Reason.SIZE, f"no memory for the payload: {error}")
+        self._fail(error)
+        return Refused(Reason.CLOSING, str(error))
+
+    def _submit(self, work: Callable[[], R]) -> Future[R]:
+        """Have the thread do `work`, after it has set the ranks up."""
+        if self._is_closed:
+            refused = Future[R]()
+            refused.set_exception(
+                Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
+            )
+            return refused
+        self._is_used = True
+        return self._thread.submit(self._set_up_and, work)
+
     def _set_up_and(self, work: Callable[[], R]) -> R:
-        if not self._is_set_up:
+        if not self._machines:
             credentials = self.ends.credentials
             if credentials is not None and credentials.folder is None:
                 raise ConfigError("the certificate is not in a folder that the ranks could read")
             host, public_host = self._hosts()
-            self._group.kept[self._name] = ranks.Rank(
-                self.ends, host, public_host, is_beside_first=True, rate=self._rate
-            )
+            own = ranks.Rank(self.ends, host, public_host, on_notice=self._hear)
+            self._group.kept[self._name] = own
             first = {
                 "host": host,
                 "public_host": public_host,
@@ -227,79 +373,7 @@ class SitePath(DataPath):
                 "limits": asdict(self.ends.limits),
                 "tunnels": None if self.ends.tunnels is None else self.ends.tunnels.settings.dump(),
             }
-            self._group.call(ranks.set_up, self._name, first)
-            self._is_set_up = True
+            machines = self._group.call(ranks.set_up, self._name, first)
+            self._group.call(ranks.connect, self._name)
+            self._machines = machines
         return work()
-
-    def _poll_soon(self) -> None:
-        self._changed.set()
-        if not self._is_closed and (self._poller is None or self._poller.done()):
-            self._poller = asyncio.get_running_loop().create_task(self._poll())
-
-    async def _poll(self) -> None:
-        """Poll the ranks for as long as they fetch, share a rate, or have something to learn."""
-        sharers = [0, 0]
-        pause_s = _POLL_S
-        while self._ended_loans or self._ended_fetches or self._needs_polls():
-            pause_s = _POLL_S if self._changed.is_set() else min(1.5 * pause_s, _POLL_MAX_S)
-            self._changed.clear()
-            try:
-                states = await self._poll_once(sharers if self._needs_polls() else [0, 0])
-            except RunFailed as error:
-                self._fail(error)
-                for fetch in self._fetches.values():
-                    fetch.error = Refused(Reason.CLOSING, str(error))
-                    fetch.is_over.set()
-                return
-            sharers = [sum(state["is_busy"][way] for state in states) for way in range(2)]
-            for number in list(self._fetches):
-                self._update(number, [state["fetches"].get(str(number)) for state in states])
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._changed.wait()
-        self.ends.up.rate = self.ends.down.rate = self._rate  # for chunks
-
-    def _needs_polls(self) -> bool:
-        return bool(self._fetches) or (self._rate is not None and bool(self._loans))
-
-    async def _poll_once(self, sharers: list[int]) -> list[dict[str, Any]]:
-        ended = self._ended_loans, self._ended_fetches
-        self._ended_loans, self._ended_fetches = [], []
-        self._polled_at = asyncio.get_running_loop().time()
-        states: Future[list[dict[str, Any]]] = self._thread.submit(
-            self._group.call, ranks.poll, self._name, *ended, sharers
-        )
-        try:
-            return await asyncio.wrap_future(states)
-        finally:
-            self._polled_at = None
-
-    def _update(self, number: int, parts: list[dict[str, Any]]) -> None:
-        """Combine the ranks' states of a fetch, unless it has begun after the poll."""
-        if not all(parts):
-            return
-        fetch = self._fetches[number]
-        fetch.moved_bytes = sum(part["moved_bytes"] for part in parts)
-        fetch.lasted_s = max(part["lasted_s"] for part in parts)
-        fetch.route.ranks_path = worst_path(part["path"] for part in parts)
-        errors = [part["error"] for part in parts if part["error"] is not None]
-        if errors:
-            reason, text = errors[0]
-            fetch.error = Refused(Reason(reason), text)
-            if fetch.error.reason is Reason.UNREACHABLE:
-                self._why_chunks = text
-        if errors or all(part["is_over"] for part in parts):
-            fetch.is_over.set()
-            self._end_fetch(number)
-
-    async def close(self) -> None:
-        self._is_closed = True
-        if self._poller is not None:
-            self._poller.cancel()
-            await asyncio.wait([self._poller])
-            with contextlib.suppress(RunFailed, TimeoutError):  # they close with their group then
-                async with asyncio.timeout(_CLOSE_S):
-                    closed = self._thread.submit(self._group.call, ranks.close, self._name)
-                    await asyncio.wrap_future(closed)
-        self._thread.shutdown(wait=False, cancel_futures=True)
-        await super().close()

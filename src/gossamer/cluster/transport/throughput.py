@@ -1,6 +1,6 @@
 """The rate that payload from one peer achieves while it is under way.
 
-The receiver measures, as only it knows when it has asked for a payload. Payloads that are under way
+The receiver measures, as only it knows when a payload has room. Payloads that are under way
 together share the link, so their common time counts once. Time is passed in.
 """
 

@@ -12,8 +12,8 @@ and of frames from the receiver: `go` with the offset to send from, `progress`, 
 of `accepted` and `refused`. Nothing is unpickled, and nothing is allocated before every field of
 the header has been checked. Numbers are big-endian.
 
-A payload that is *lent* has a manifest in place of its chunks (`pieces`), and a trailer with the
-checksum 0. If the manifest asks for it, the receiver replies `fetched` when it has all bytes.
+A payload that is *pushed* has a manifest in place of its chunks (`blocks`), and a trailer with the
+checksum 0. Its `go` ends with the receiver's grant.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
 from gossamer.utils.host_memory import returned_memory
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 HEADER_BYTES_MAX = 4096
 EAGER_BYTES = 1 << 20  # of one message, that may be sent before the receiver asks for them
 CHUNK_BYTES_MAX = 1 << 20
@@ -53,8 +53,8 @@ _TRAILER_MAGIC = b"GEND"
 _CONTROL = 1
 _RETRY = 2
 _LETTER = 4
-_LENT = 8
-_FLAGS = _CONTROL | _RETRY | _LETTER | _LENT
+_PUSHED = 8
+_FLAGS = _CONTROL | _RETRY | _LETTER | _PUSHED
 
 DTYPES: dict[int, torch.dtype] = {
     1: torch.float32,
@@ -109,12 +109,18 @@ class Reason(Enum):
     LIFE = 14  # from or for a process that has been replaced
     CROWDED = 15  # too many messages from this sender at once
     CLOSING = 16  # the receiver is shutting down
-    UNREACHABLE = 17  # the lent payload cannot be fetched; the sender tries again with chunks
+    UNREACHABLE = 17  # the payload cannot be pushed; the sender tries again with chunks
+    ONE_PORT = 18  # the same, because the receiver's user has chosen so
+    INTERRUPTED = 19  # a push has lost its stream or its early blocks; the sender pushes again
 
 
-ORDINARY = frozenset(
-    {Reason.LATE, Reason.WITHDRAWN, Reason.GONE, Reason.LIFE, Reason.CLOSING, Reason.UNREACHABLE}
-)
+DAMAGES = frozenset({Reason.CHECKSUM, Reason.NOT_FINITE})
+"""Reasons that count only once a push is confirmed: a cancelled payload may be overwritten."""
+
+NOT_PUSHED = frozenset({Reason.UNREACHABLE, Reason.ONE_PORT, Reason.INTERRUPTED})
+"""Reasons that end a push, but not its message."""
+
+ORDINARY = NOT_PUSHED | {Reason.LATE, Reason.WITHDRAWN, Reason.GONE, Reason.LIFE, Reason.CLOSING}
 """Reasons that correct workers meet when a peer or a link fails: counted, but not logged."""
 
 
@@ -141,7 +147,7 @@ class Header:
             receiver's is `NO_PROCESS_ID` until it has sent it in a reply.
         retry: the transport tries again because the connection broke.
         note: of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None: a message.
-        is_lent: in this attempt the receiver is to fetch the payload (`data_path`).
+        is_pushed: in this attempt the payload takes the data path (`pushed`).
     """
 
     run_id: str
@@ -156,7 +162,7 @@ class Header:
     receiver_process_id: bytes = NO_PROCESS_ID
     retry: bool = False
     note: tuple[int, ...] | None = None
-    is_lent: bool = False
+    is_pushed: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -182,7 +188,7 @@ def pack_header(header: Header) -> bytes:
         raise ValueError(f"a note has at most {NOTE_NUMBERS_MAX} numbers, got {header.note}")
     flags = (_CONTROL if header.traffic is CONTROL else 0) | (_RETRY if header.retry else 0)
     flags |= 0 if header.note is None else _LETTER
-    flags |= _LENT if header.is_lent else 0
+    flags |= _PUSHED if header.is_pushed else 0
     try:
         body = _START.pack(_MAGIC, PROTOCOL_VERSION) + _FIXED.pack(
             flags,
@@ -254,7 +260,7 @@ def parse_header(frame: bytes) -> Header:
         receiver_process_id=receiver_process_id,
         retry=bool(flags & _RETRY),
         note=note,
-        is_lent=bool(flags & _LENT),
+        is_pushed=bool(flags & _PUSHED),
     )
     if header.num_bytes != num_bytes:
         raise Refused(
@@ -354,25 +360,16 @@ def check_trailer(frame: bytes, checksum: int) -> None:
 # ---------------------------------------------------------------------------------------- replies
 
 
-class Advice(Enum):
-    """Which payloads a receiver would have lent; see `lending`."""
-
-    NONE = 0  # it has not measured the path yet
-    AS_USUAL = 1
-    LEND_MORE = 2  # the path needs several connections
-    LEND_LESS = 3  # one connection fills its slow link
-
-
 @dataclass(frozen=True, slots=True)
 class Reply:
     """A receiver's answer to a message.
 
     Args:
-        kind: "go", "progress", "fetched", "accepted" or "refused".
+        kind: "go", "progress", "accepted" or "refused".
         num_bytes: of the payload that the receiver has; with "go", the offset to send from.
         process_id: the receiver's, with "go".
         reason, text: with "refused".
-        advice: with "accepted".
+        grant: with the "go" for a pushed payload; see `blocks.parse_grant`.
     """
 
     kind: str
@@ -380,19 +377,17 @@ class Reply:
     process_id: bytes = NO_PROCESS_ID
     reason: Reason = Reason.PROTOCOL
     text: str = ""
-    advice: Advice = Advice.NONE
+    grant: bytes = b""
 
 
 def pack_reply(reply: Reply) -> bytes:
     """Return the frame of a reply."""
     if reply.kind == "go":
-        return b"G" + struct.pack(">Q16s", reply.num_bytes, reply.process_id)
+        return b"G" + struct.pack(">Q16s", reply.num_bytes, reply.process_id) + reply.grant
     if reply.kind == "progress":
         return b"P" + struct.pack(">Q", reply.num_bytes)
     if reply.kind == "accepted":
-        return b"A" + bytes([reply.advice.value])
-    if reply.kind == "fetched":
-        return b"F"
+        return b"A"
     text = reply.text.encode()[:REASON_BYTES_MAX].decode(errors="ignore")
     return b"R" + bytes([reply.reason.value]) + text.encode()
 
@@ -400,15 +395,13 @@ def pack_reply(reply: Reply) -> bytes:
 def parse_reply(frame: bytes) -> Reply:
     """Return the reply in `frame`. Raises `Refused` if it is malformed."""
     kind, rest = frame[:1], frame[1:]
-    if kind == b"G" and len(rest) == 8 + ID_BYTES:
-        num_bytes, process_id = struct.unpack(">Q16s", rest)
-        return Reply("go", num_bytes, process_id)
+    if kind == b"G" and len(rest) >= 8 + ID_BYTES:
+        num_bytes, process_id = struct.unpack_from(">Q16s", rest)
+        return Reply("go", num_bytes, process_id, grant=rest[8 + ID_BYTES :])
     if kind == b"P" and len(rest) == 8:
         return Reply("progress", struct.unpack(">Q", rest)[0])
-    if kind == b"A" and len(rest) == 1 and rest[0] < len(Advice):
-        return Reply("accepted", advice=Advice(rest[0]))
-    if kind == b"F" and not rest:
-        return Reply("fetched")
+    if kind == b"A" and not rest:
+        return Reply("accepted")
     if kind == b"R" and 0 < len(rest) <= 1 + REASON_BYTES_MAX:
         known = {reason.value: reason for reason in Reason}
         text = rest[1:].decode(errors="replace")

@@ -1,0 +1,51 @@
+"""The size from which the payloads to one peer are pushed, and not sent in chunks.
+
+Chunks go over the one connection that is there anyway. Pushing takes less CPU time, and as many
+connections as the path needs, but only pushed payloads measure that. Time is passed in.
+"""
+
+from __future__ import annotations
+
+import math
+
+from gossamer.cluster.transport.growth import SHORT_S, PathState
+
+_FACTOR = 16  # by which a path moves the usual size, up or down
+_LOW_RATE = 2.5e6  # bytes per second; below it a receipt waits long in the link's queue
+_SLOW_ROUND_TRIPS, _SLOW_S = 12, 1.0  # more than TCP's slow start explains
+_HOLDS_S = 600.0  # chunks measure nothing, and the path may change meanwhile
+
+
+class PushThreshold:
+    """A sender's choice between chunks and pushing, for its path to one peer."""
+
+    def __init__(self) -> None:
+        self._round_trip_s = math.inf
+        self._factor = 1.0
+        self._holds_until = -math.inf
+
+    def factor(self, now: float) -> float:
+        """Return by how much to multiply `Limits.chunked_max`."""
+        return self._factor if now < self._holds_until else 1.0
+
+    def note_round_trip(self, seconds: float) -> None:
+        """Note the time from a message's header to the receiver's "go"."""
+        self._round_trip_s = min(self._round_trip_s, seconds)
+
+    def note_chunks(self, seconds: float, now: float) -> None:
+        """Note how long a payload took in chunks; a slow one on a long path starts a trial."""
+        is_slow = seconds > max(_SLOW_ROUND_TRIPS * self._round_trip_s, _SLOW_S)
+        if is_slow and self._round_trip_s >= SHORT_S and now >= self._holds_until:
+            self._factor, self._holds_until = 1 / _FACTOR, math.inf
+
+    def note_path(self, path: PathState, link_rate: float, now: float) -> None:
+        """Note what pushed payloads have measured.
+
+        Args:
+            link_rate: of all paths together; one that shares a link is not slow for that.
+        """
+        if path.connections > 1:
+            self._factor, self._holds_until = 1 / _FACTOR, math.inf
+        elif path.rate is not None and path.is_settled:
+            self._factor = _FACTOR if max(path.rate, link_rate) < _LOW_RATE else 1.0
+            self._holds_until = now + _HOLDS_S
