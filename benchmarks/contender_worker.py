@@ -46,6 +46,7 @@ class Setup:
     settings: dict[str, Any] = field(default_factory=dict)
     has_tls: bool = False
     has_checkpoints: bool = False
+    has_one_port: bool = False
     threads: int = 1
     device: str = "cpu"
 
@@ -62,13 +63,14 @@ class Place:
     Args:
         server: HOST:PORT at which the workers meet.
         worker: its index; None: it is that server.
-        host: at which a worker of Gossamer listens.
+        host, port: at which a worker listens.
     """
 
     server: str
     folder: str
     worker: int | None = None
     host: str = "127.0.0.1"
+    port: int = 0
 
 
 def wait_for_word() -> None:
@@ -304,9 +306,10 @@ def with_gossamer(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> 
         model=loop.model,
         optimizer=loop.optimizer,
         worker=worker,
-        listen=f"{place.host}:0",
+        listen=f"{place.host}:{place.port}",
         certificates=f"{place.folder}/certs" if setup.has_tls else None,
         folder=f"{place.folder}/run" if setup.has_checkpoints else None,
+        **({"data_port": place.port} if setup.has_one_port else {}),
     ) as run:
         loop.run(run.step)
 

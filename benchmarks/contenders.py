@@ -6,6 +6,7 @@ their connections would be during training, and a drift of the machine's speed r
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -16,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -32,6 +33,7 @@ NAMES = """
     a codec      the same with that codec, such as int4 or topk:0.01
     unguarded    the same with update_guard=false
     tls          the same with certificates
+    one-port     the same with certificates, and without a data port of its own
     checkpoint   the same with a checkpoint in each round
     before       the same in the interpreter --before, which has another version of Gossamer
     gossip       `gm.join` with `gasloc`, for two workers
@@ -45,13 +47,15 @@ _VARIANTS: dict[str, dict[str, object]] = {
     "before": {},
     "unguarded": {"settings": {"update_guard": False}},
     "tls": {"has_tls": True},
+    "one-port": {"has_tls": True, "has_one_port": True},
     "checkpoint": {"has_checkpoints": True},
     "gossip": {"method": "gasloc"},
     "gloo": {"system": "gloo"},
     "torchft": {"system": "torchft"},
 }
 _ROUNDS = 1000  # more than any benchmark does: a run's last round has other work too
-_ports: set[int] = set()  # that servers have been given, and may not have opened yet
+# Below the ports that the system picks, as seconds pass until a process opens the one it was given.
+_ports = itertools.count(10_000 + 100 * (os.getpid() % 200))
 
 
 def named(name: str, base: Setup, pythons: Mapping[str, str | None]) -> tuple[Setup, str]:
@@ -84,10 +88,8 @@ class Host:
 
 def _free_port() -> int:
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port: int = listener.getsockname()[1]
-        if port not in _ports:
-            _ports.add(port)
+        port = next(_ports)
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port
 
 
@@ -120,10 +122,10 @@ class Contender:
             self._start(server, self._coordinator(place.server))
         elif setup.system in ("torchft", "pccl"):
             self._start(server, self._part(place))
-        self._workers = [
-            self._start(host, self._part(replace(place, worker=i, host=host.address)), answers=True)
-            for i, host in enumerate(hosts)
-        ]
+        self._workers = []
+        for index, host in enumerate(hosts):
+            own = replace(place, worker=index, host=host.address, port=_free_port())
+            self._workers.append(self._start(host, self._part(own), answers=True))
 
     def wait_until_ready(self) -> None:
         """Wait until the workers have met. Call it once, before the first round of any system."""

@@ -21,6 +21,7 @@ class WorkerEnvironment:
         host: the name or address of this machine that the others reach.
         folder: for checkpoints and results.
         certificates: folder of this worker's certificate.
+        data_port: its port for large payloads.
     """
 
     coordinator: str | None = None
@@ -28,6 +29,7 @@ class WorkerEnvironment:
     host: str | None = None
     folder: Path | None = None
     certificates: Path | None = None
+    data_port: int | None = None
 
     def variables(self) -> dict[str, str]:
         """Return these as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
@@ -48,17 +50,22 @@ class WorkerEnvironment:
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> WorkerEnvironment:
-        """Parse the environment variables. Raises `ConfigError` if the index is not a number."""
+        """Parse the environment variables. Raises `ConfigError` for an invalid number."""
         given = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
-        worker = given["worker"]
         folder = given["folder"]
         certificates = given["certificates"]
-        if worker is not None and not (worker.isascii() and worker.isdigit()):
-            raise ConfigError(f"{PREFIX}WORKER: an index from 0 on, got {worker!r}")
         return cls(
             coordinator=given["coordinator"],
-            worker=None if worker is None else int(worker),
+            worker=_number(given, "worker", "an index from 0 on"),
             host=given["host"],
             folder=None if folder is None else Path(folder),
             certificates=None if certificates is None else Path(certificates),
+            data_port=_number(given, "data_port", "a port number up to 65535"),
         )
+
+
+def _number(given: Mapping[str, str | None], name: str, allowed: str) -> int | None:
+    text = given[name]
+    if text is not None and not (text.isascii() and text.isdigit()):
+        raise ConfigError(f"{PREFIX}{name.upper()}: {allowed}, got {text!r}")
+    return None if text is None else int(text)

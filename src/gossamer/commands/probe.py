@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from gossamer.commands.options import JsonOption, check_ending, print_json
-from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
+from gossamer.commands.processes import (
+    CertsOption,
+    DataPortOption,
+    ProxyOption,
+    require_cluster_extra,
+)
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -55,6 +60,7 @@ def probe(
         str, typer.Option(metavar="HOST:PORT", help="Address at which this site listens.")
     ] = "127.0.0.1:0",
     advertise: AdvertiseOption = None,
+    data_port: DataPortOption = None,
     proxy: ProxyOption = None,
     out: Annotated[
         Path,
@@ -109,6 +115,7 @@ def probe(
         index,
         listen=listen,
         advertise=advertise,
+        data_port=data_port,
         proxy=proxy,
         tell=print_note,
         credentials=credentials_of(certs, f"worker-{index}"),

@@ -74,6 +74,15 @@ AdvertiseOption = Annotated[
     ),
 ]
 
+DataPortOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="PORT",
+        help="Port for large payloads; default: any free one. With the port of --listen, peers "
+        "connect to no other.",
+    ),
+]
+
 ProxyOption = Annotated[
     str | None,
     typer.Option(
@@ -278,6 +287,7 @@ def worker(
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
+    data_port: DataPortOption = None,
     proxy: ProxyOption = None,
     rate: RateOption = None,
     out: Annotated[
@@ -323,6 +333,7 @@ def worker(
         certs=certs,
         listen=listen,
         advertise=advertise,
+        data_port=data_port,
         proxy=proxy,
         rate=rate,
     )
@@ -352,8 +363,10 @@ def connection_of(
     advertise: str | None,
     rate: str | None,
     proxy: str | None = None,
+    data_port: int | None = None,
 ) -> tuple[int | None, ProcessLink]:
     """Return a process's index, and how it is connected."""
+    from gossamer.cluster.net.addresses import checked_data_port
     from gossamer.cluster.net.certs import own_credentials
     from gossamer.cluster.net.channels import ProcessLink
     from gossamer.deployment import line_of
@@ -370,6 +383,7 @@ def connection_of(
         sends_at,
         delay_s,
         proxy,
+        checked_data_port(data_port, listen or cluster.listen, advertise),
     )
 
 

@@ -10,6 +10,7 @@ from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOpt
 from gossamer.commands.processes import (
     AdvertiseOption,
     CertsOption,
+    DataPortOption,
     JoinOption,
     ListenOption,
     ProxyOption,
@@ -58,6 +59,7 @@ def syncer(
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
+    data_port: DataPortOption = None,
     proxy: ProxyOption = None,
     rate: RateOption = None,
     out: OutOption = "runs/cluster-{run}",
@@ -102,6 +104,7 @@ def syncer(
         certs=certs,
         listen=listen,
         advertise=advertise,
+        data_port=data_port,
         proxy=proxy,
         rate=rate,
     )

@@ -56,7 +56,7 @@ from gossamer.cluster.join.signals import SavingSignals
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
 from gossamer.cluster.join.user_state import Stateful, UserState
-from gossamer.cluster.net.addresses import join_address
+from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.proxy import checked_proxy
@@ -92,6 +92,7 @@ class _Options:
     worker: int | None
     listen: str
     advertise: str | None
+    data_port: int | None
     proxy: str | None
     certificates: Path | None
     folder: Path | str | None
@@ -119,6 +120,7 @@ def join(
     worker: int | None = None,
     listen: str | None = None,
     advertise: str | None = None,
+    data_port: int | None = None,
     certificates: Path | str | None = None,
     folder: Path | str | None = None,
     rate: float | str | None = None,
@@ -155,7 +157,7 @@ def join(
     Args:
         address: HOST:PORT of the coordinator. Leave it out in a program that `gossamer launch`
             starts: the address comes from the environment, and so do `worker`, `listen`,
-            `certificates` and `folder` unless they are given.
+            `data_port`, `certificates` and `folder` unless they are given.
         method: the same as the coordinator's.
         model: updated in place. Its trainable parameters become views of one flat vector if they
             are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
@@ -181,6 +183,8 @@ def join(
         listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
             so that it takes part by connections that it opens itself.
         advertise: address at which the others reach this worker; default: the one listened on.
+        data_port: port for large payloads; default: any free one. The ranks of a site that share a
+            machine take this one and the next. With the port of `listen`, peers dial no other.
         certificates: folder with this worker's certificate; None on loopback only.
         folder: folder for checkpoints and results; None: none are written. With a URL, such as
             "s3://bucket/run", files are written to runs/s3/bucket/run and copied to the URL, from
@@ -213,13 +217,16 @@ def join(
         environment.check_alone(os.environ)
     if folder is not None:
         Home.of(folder)  # refuses a URL that nothing can write to
+    listen = listen or join_address(environment.host or "127.0.0.1", 0)
+    data_port = environment.data_port if data_port is None else data_port
     options = _Options(
         address=address,
         method=method,
         seed=seed,
         worker=environment.worker if worker is None else worker,
-        listen=listen or join_address(environment.host or "127.0.0.1", 0),
+        listen=listen,
         advertise=advertise,
+        data_port=checked_data_port(data_port, listen, advertise),
         proxy=checked_proxy(proxy),
         certificates=environment.certificates if certificates is None else Path(certificates),
         folder=environment.folder if folder is None else folder,
@@ -819,6 +826,7 @@ class Run:
                     self._credentials,
                     options.rate,
                     proxy=options.proxy,
+                    data_port=options.data_port,
                 ),
                 folder=options.folder,
                 worker=reserved.worker,

@@ -31,6 +31,23 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def checked_data_port(port: object, listen: str, advertise: str | None) -> int | None:
+    """Return the number of a process's data port; None: any free one. Raises `ConfigError`."""
+    if port is None:
+        return None
+    if not isinstance(port, int) or isinstance(port, bool) or not 0 <= port <= 65535:
+        raise ConfigError(
+            f"the data port is a number from 1 to 65535, or 0 for any free one; got {port!r}"
+        )
+    own = split_address(listen)[1]
+    if port not in (0, own) and advertise is not None and port == split_address(advertise)[1]:
+        raise ConfigError(
+            f"the data port {port} is that of the advertised address {advertise}, which leads to "
+            f"{listen}; to use one port only, give the number at which this process listens"
+        )
+    return port or None
+
+
 def is_loopback(host: str) -> bool:
     """Return whether `host` is a loopback address or "localhost"."""
     try:

@@ -189,6 +189,7 @@ class ProcessLink:
         credentials: this process's certificate; None on loopback only.
         rate, delay_s: of a slow link to imitate, in bytes per second and seconds.
         proxy: the URL of an HTTP proxy, for all that it cannot dial itself.
+        data_port: the port for large payloads; None: a free one. That of `listen`: no second port.
     """
 
     coordinator: str
@@ -198,6 +199,7 @@ class ProcessLink:
     rate: float | None = None
     delay_s: float = 0.0
     proxy: str | None = field(default=None, repr=False)
+    data_port: int | None = None
 
 
 def connections_of(processes: int) -> int:

@@ -18,7 +18,14 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import Tensor
 
-from gossamer.cluster.net.addresses import dial, is_loopback, join_address, reachable, split_address
+from gossamer.cluster.net.addresses import (
+    checked_data_port,
+    dial,
+    is_loopback,
+    join_address,
+    reachable,
+    split_address,
+)
 from gossamer.cluster.net.certs import Credentials, protected_address, worker_name
 from gossamer.cluster.net.proxy import checked_proxy, connect_by_proxy
 from gossamer.cluster.net.revocations import read_editions
@@ -58,6 +65,7 @@ class Probe:
         worker: this site's index; 0 listens, the others join it.
         listen: HOST:PORT.
         advertise: where the others reach this site, if that differs.
+        data_port: the port for large payloads; None: a free one. That of `listen`: no second port.
         credentials: the worker's certificate; None only on this machine.
         proxy: the URL of an HTTP proxy, for what this site cannot dial itself.
         tell: called with each line of progress.
@@ -74,6 +82,7 @@ class Probe:
         *,
         listen: str,
         advertise: str | None = None,
+        data_port: int | None = None,
         credentials: Credentials | None = None,
         tell: Notify = lambda line: None,
         seconds: float = 1.0,
@@ -81,6 +90,7 @@ class Probe:
     ) -> None:
         self.worker = worker
         self._advertise = advertise
+        self._data_port = checked_data_port(data_port, listen, advertise)
         self._credentials = credentials
         self._notify = tell
         self._seconds = seconds
@@ -107,6 +117,7 @@ class Probe:
             _RUN,
             listen=self._listen,
             advertise=self._advertise,
+            data_port=self._data_port,
             credentials=self._credentials,
             limits=LIMITS,
             tunnels=tunnels,

@@ -360,6 +360,7 @@ class Process(Participant):
             status.run_id,
             listen=link.listen,
             advertise=link.advertise,
+            data_port=link.data_port,
             credentials=link.credentials,
             rate=link.rate,
             delay_s=link.delay_s,
