@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import resource
+import signal
 import socket
 import sys
 import time
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 TENSORS = 32
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
 TIMEOUT_S = 900.0
+PCCL_MEETING_S = 25
 
 
 @dataclass(frozen=True)
@@ -243,11 +245,13 @@ def with_pccl(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> None
     import pccl
 
     loop = Loop(setup, worker, watch)
+    signal.alarm(PCCL_MEETING_S)  # ends this process; see `Contender.wait_until_ready`
     peers = pccl.Communicator(place.server, p2p_connection_pool_size=setup.connections)
-    peers.connect(n_attempts=int(TIMEOUT_S))
+    peers.connect(n_attempts=PCCL_MEETING_S)
     while peers.get_attribute(pccl.Attribute.GLOBAL_WORLD_SIZE) < setup.workers:
         peers.update_topology()
         time.sleep(0.1)
+    signal.alarm(0)
     operand = pccl.ReduceOperandDescriptor(pccl.DataType.FLOAT)
     exact = pccl.QuantizationOptions(pccl.DataType.FLOAT, pccl.QuantizationAlgorithm.NONE)
 

@@ -54,6 +54,7 @@ _VARIANTS: dict[str, dict[str, object]] = {
     "torchft": {"system": "torchft"},
 }
 _ROUNDS = 1000  # more than any benchmark does: a run's last round has other work too
+_PCCL_RESTARTS = 2  # now and then its peers wait for each other for ever
 # Below the ports that the system picks, as seconds pass until a process opens the one it was given.
 _ports = itertools.count(10_000 + 100 * (os.getpid() % 200))
 
@@ -115,20 +116,32 @@ class Contender:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._ended_s = time.monotonic()
         self._last_value = math.nan
-        hosts = hosts or [Host()] * setup.workers
-        server = server or hosts[0]
+        self._hosts = hosts or [Host()] * setup.workers
+        self._server = server or self._hosts[0]
+        self._start_all()
+
+    def _start_all(self) -> None:
+        while self._processes:
+            self._processes.pop().kill()
+        setup, server = self.setup, self._server
         place = Place(f"{server.address}:{_free_port()}", str(self._folder))
         if setup.system == "gossamer":
             self._start(server, self._coordinator(place.server))
         elif setup.system in ("torchft", "pccl"):
             self._start(server, self._part(place))
         self._workers = []
-        for index, host in enumerate(hosts):
+        for index, host in enumerate(self._hosts):
             own = replace(place, worker=index, host=host.address, port=_free_port())
             self._workers.append(self._start(host, self._part(own), answers=True))
 
     def wait_until_ready(self) -> None:
-        """Wait until the workers have met. Call it once, before the first round of any system."""
+        """Wait until the workers have met. Call it once, before the first round."""
+        for _ in range(_PCCL_RESTARTS if self.setup.system == "pccl" else 0):
+            with suppress(SystemExit):
+                self._answers()
+                return
+            print("PCCL's peers have not met; starting them again", file=sys.stderr)
+            self._start_all()
         self._answers()
 
     def round(self, training_s: float = 0.0) -> Figures:

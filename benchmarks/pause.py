@@ -25,7 +25,7 @@ from typing import Any
 from contender_worker import Setup
 from contenders import NAMES, Contender, Figures, named
 
-SYSTEMS = ("gloo", "torchft", "pccl:8", "gossamer", "int4", "before")
+SYSTEMS = ("gloo", "torchft", "pccl:1", "gossamer", "int4", "before")
 OWN_INTERPRETERS = ("torchft", "pccl", "before")
 WARM_ROUNDS = 2
 
