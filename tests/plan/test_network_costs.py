@@ -55,8 +55,8 @@ def test_the_slower_direction_decides_a_round(network: Any, rate: float) -> None
 def test_distance_costs_round_trips_and_slow_start() -> None:
     asked = question(True, True, network="10MB/s,latency=100ms")
     slow_start = math.log2(10e6 * 0.2 / 14_600) - 1
-    # Contributions and means are each requested; they and the votes each travel one way.
-    lost_s = 0.2 * (slow_start + 2) + 3 * 0.1
+    # Two sites need one phase: their contributions and their votes each travel one way.
+    lost_s = 0.2 * slow_start + 2 * 0.1
     assert exchange_s(asked) == pytest.approx(12 + lost_s, rel=1e-3)
     found = estimate(asked, "diloco")
     assert causes_in(asked) == ["distance"]

@@ -14,6 +14,9 @@ PAUSE_S_PER_PARAMETER = 1.6 / 64e6
 CODEC_PAUSE_FACTOR = 1.2
 """The factor on that time with a codec."""
 
+SHARDED_PAUSE_FACTOR = 2.0
+"""The factor on a rank's share of that time in a site of several, which rank 0 also directs."""
+
 CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 """The rate at which one core copies state for a checkpoint, which is written beside training."""
 
@@ -45,4 +48,5 @@ class StateBytes:
 def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:
     """Return the seconds of arithmetic, copies and encoding for one exchange of the model."""
     factor = CODEC_PAUSE_FACTOR if has_codec else 1.0
+    factor *= SHARDED_PAUSE_FACTOR if num_ranks > 1 else 1.0
     return factor * PAUSE_S_PER_PARAMETER * num_parameters / num_ranks

@@ -508,7 +508,7 @@ FAR = [{"source": 0, "destination": 1, "latency": "100ms", "startup": "1s"}]
     ("size", "tag", "lost_s"),
     [
         (2 * MB, TAG, 1.0),
-        (2 * MB, TAG._replace(phase=1), 0.2),  # its request alone
+        (2 * MB, TAG._replace(phase=1), 0.0),  # it is pushed into open windows
         (14_600, TAG, 0.0),  # the initial window
         (8 * 14_600, TAG, 0.4),  # windows of 1, 2 and 4, and the rest follows at once
         (8 * 14_600, TAG._replace(phase=1), 0.0),
@@ -537,7 +537,7 @@ def test_connections_bring_their_windows_and_slow_start() -> None:
     window = 4 << 20
     bench = Bench(2, bandwidth="10Gbit/s", latency="100ms", connections=2)
     bench.start(0, 1, 100 * window)
-    trips = 1 + (math.log2(window / 14_600) - 1) + 100 / 2
+    trips = (math.log2(window / 14_600) - 1) + 100 / 2
     assert bench.run() == {(0, 1): pytest.approx(0.2 * trips + 0.1)}
 
 

@@ -15,8 +15,8 @@ from gossamer.sim.network import tcp
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.settings import BANDWIDTH_MAX, Network, PairLink, RelayLink, WorkerLink
 
-REQUESTED_ABOVE_BYTES = 1 << 20
-"""The size above which a real payload waits for its receiver's request."""
+LARGE_ABOVE_BYTES = 1 << 20
+"""The size above which a payload loses the whole startup of its path."""
 
 Pair = tuple[int, int]
 
@@ -43,11 +43,11 @@ class SimPath:
 
     def wait_ns(self, num_bytes: int, *, after_pause: bool) -> int:
         """Return the part of the startup that a payload of this size loses."""
-        round_trip_ns = 2 * self.latency_ns
-        if num_bytes > REQUESTED_ABOVE_BYTES:
-            return self.startup_ns if after_pause else min(self.startup_ns, round_trip_ns)
-        trips = tcp.slow_start_trips(num_bytes) if after_pause else 0
-        return min(self.startup_ns, round(trips * round_trip_ns))
+        if not after_pause:
+            return 0  # a receiver grants room ahead, so no payload waits for an answer
+        if num_bytes > LARGE_ABOVE_BYTES:
+            return self.startup_ns
+        return min(self.startup_ns, round(tcp.slow_start_trips(num_bytes) * 2 * self.latency_ns))
 
 
 class SimPaths(dict[Pair, SimPath]):

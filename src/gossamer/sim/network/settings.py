@@ -63,7 +63,7 @@ class PairLink(Settings):
         default=None,
         ge=0,
         description="time that a large transfer after a pause takes beyond its latency and its "
-        "size divided by the rate: its request and TCP's slow start; left out: none",
+        "size divided by the rate: mostly TCP's slow start; left out: none",
     )
     limit: Limit | None = Field(
         default=None,
@@ -157,7 +157,7 @@ class Network(Settings):
         default=None,
         ge=1,
         description="largest number of TCP connections between two workers; with it, latency also "
-        "costs a request and slow start, and their windows limit the rate; left out: a transfer "
+        "costs slow start, and their windows limit the rate; left out: a transfer "
         "has its full rate at once",
     )
     failure_probability: float = Field(

@@ -29,12 +29,12 @@ def slow_start_trips(num_bytes: float) -> float:
 
 
 def startup_s(rate: float, round_trip_s: float) -> float:
-    """Return what a large transfer loses after a pause: its request, and slow start.
+    """Return what a large transfer loses to slow start after a pause.
 
     Args:
         rate: bytes per second of its path. Connections that share it start side by side.
     """
-    return round_trip_s * (1 + slow_start_trips(min(rate * round_trip_s, WINDOW_BYTES)))
+    return round_trip_s * slow_start_trips(min(rate * round_trip_s, WINDOW_BYTES))
 
 
 def tolerated_loss(rate: float, connections: int, round_trip_s: float) -> float:
