@@ -37,6 +37,12 @@ _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 _PIECE = 7 << 15
 
 
+@cache
+def _number(value: float, dtype: torch.dtype = torch.int16) -> Tensor:
+    """Return a constant as a tensor; PyTorch would make and convert one in each call."""
+    return torch.tensor(value, dtype=dtype, device="cpu")
+
+
 class _Scratch:
     """Memory for the work on pieces of one shape [blocks, block]; reused, it stays in the cache."""
 
@@ -141,15 +147,24 @@ class BlockCodec:
                 check_encodable(piece, self, LARGEST)
             scales = self.scales_of(largest)
             stored_scales.copy_(scales)
-            self._write_codes(rows, self.divisors_of(scales), scratch, codes)
-            if rounds:
+            levels = self._write_codes(rows, self.divisors_of(scales), scratch, codes)
+            is_view = rows.dtype is piece.dtype and rows.numel() == piece.numel()
+            if rounds and levels is not None and is_view:
+                torch.mul(levels.add_(_number(0, torch.float32)), scales, out=rows)  # no code is -0
+            elif rounds:
                 self._read_codes(codes, scales, scratch, piece)
             yield piece
 
-    def _write_codes(self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor) -> None:
-        """Write the packed codes of `rows` to `out`, without those of a last row's padding."""
+    def _write_codes(
+        self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor
+    ) -> Tensor | None:
+        """Write the packed codes of `rows` to `out`, without those of a last row's padding.
+
+        Returns their levels in the shape of `rows`, if these were computed on the way.
+        """
         codes = self.codes_of(rows, divisors, scratch.floats)
         out.copy_(_packed(codes.view(-1), self.bits)[: out.numel()])
+        return None
 
     @as_one_call
     def decode(self, payload: Tensor, out: Tensor) -> None:
@@ -285,12 +300,13 @@ class IntegerCodec(BlockCodec):
         return (1 << (self.bits - 1)) - 1 if self._has_zero else (1 << self.bits) - 1
 
     def scales_of(self, largest: Tensor) -> Tensor:
-        bits = (largest / self._top).view(torch.int32)
+        bits = (largest / _number(self._top, largest.dtype)).view(torch.int32)
         # A bf16 is the upper half of an fp32: any bit in the lower half carries into it.
-        return bits.add_(0xFFFF).bitwise_and_(~0xFFFF).view(torch.float32)
+        bits.add_(_number(0xFFFF, torch.int32))
+        return bits.bitwise_and_(_number(~0xFFFF, torch.int32)).view(torch.float32)
 
     def divisors_of(self, scales: Tensor) -> Tensor:
-        return torch.where(scales > 0, scales, math.inf)
+        return torch.threshold(scales, 0.0, math.inf)  # a block of zeros stays so
 
     def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
         units = torch.div(rows, divisors, out=work)
@@ -302,17 +318,20 @@ class IntegerCodec(BlockCodec):
         codes = units.add_(self._top).mul_(0.5).add_(0.5).ceil_().sub_(1.0)
         return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8
 
-    def _write_codes(self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor) -> None:
+    def _write_codes(
+        self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor
+    ) -> Tensor | None:
         if not self._has_zero or rows.numel() * self.bits != out.numel() * 8:
-            super()._write_codes(rows, divisors, scratch, out)
-            return
-        levels = torch.div(rows, divisors, out=scratch.floats).round_().view(-1)
+            return super()._write_codes(rows, divisors, scratch, out)
+        levels = torch.div(rows, divisors, out=scratch.floats).round_()
         if self.bits == 8:
-            out.view(torch.int8).copy_(levels)
-            return
-        scratch.bytes.copy_(levels)
-        pairs = scratch.pairs.bitwise_and_(0x0F0F)
-        out.copy_(torch.bitwise_right_shift(pairs, 4, out=scratch.other_pairs).bitwise_or_(pairs))
+            out.view(torch.int8).copy_(levels.view(-1))
+            return levels
+        scratch.bytes.copy_(levels.view(-1))
+        pairs = scratch.pairs.bitwise_and_(_number(0x0F0F))
+        shifted = torch.bitwise_right_shift(pairs, _number(4), out=scratch.other_pairs)
+        out.copy_(shifted.bitwise_or_(pairs))
+        return levels
 
     def _levels_of(self, packed: Tensor, scratch: _Scratch) -> Tensor:
         if self.bits == 8:
@@ -321,8 +340,9 @@ class IntegerCodec(BlockCodec):
             return super()._levels_of(packed, scratch)
         # A byte 0xHL becomes the pair 0xH0L0, and a shift of both its bytes extends their signs.
         pairs = scratch.pairs.copy_(packed)
-        pairs.add_(torch.bitwise_and(pairs, 0xF0, out=scratch.other_pairs), alpha=15).mul_(16)
-        return scratch.bytes.bitwise_right_shift_(4)
+        high = torch.bitwise_and(pairs, _number(0xF0), out=scratch.other_pairs)
+        pairs.add_(high, alpha=15).mul_(_number(16))
+        return scratch.bytes.bitwise_right_shift_(_number(4, torch.int8))
 
     def levels(self) -> Tensor:
         codes = torch.arange(1 << self.bits, device="cpu")
