@@ -15,6 +15,7 @@ import asyncio
 import importlib
 import json
 import os
+import signal
 import statistics
 import tempfile
 import time
@@ -45,7 +46,7 @@ from gossamer.training.settings import Training
 WIDTH = 768
 INNER_STEPS = 4
 WARM_UP_ROUNDS = 2
-MERGE_S_PER_MILLION = 0.02  # a learner's step lasts so long, so that its syncer merges after each
+IN_STEP = {"decoupled_diloco": {"quorum": 2}}  # or the merges of a round would depend on timing
 TRAINING, SHARED = Training(workers=2, rounds=10**6), SharedSettings(deadline_s=600.0)
 Row = dict[str, Any]
 
@@ -87,7 +88,7 @@ def totals(run: Any, loop: Loop) -> Row:
 
 
 def be_rank(job: argparse.Namespace, worker: int, rank: int, pipe: Connection) -> None:
-    """Send the medians of the measured rounds, and wait to be ended."""
+    """Send the medians of the measured rounds, and train on until this process is ended."""
     store = dist.FileStore(str(job.folder / f"store-{worker}"), job.size)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=job.size)
     loop, method = Loop(job.millions, worker), job.method
@@ -99,16 +100,14 @@ def be_rank(job: argparse.Namespace, worker: int, rank: int, pipe: Connection) -
         site=dist.group.WORLD,
         worker=worker,
     ).start()
-    noted = []
-    for _ in range(WARM_UP_ROUNDS + job.rounds):
+    noted: list[Row] = []
+    while True:
         for _ in range(INNER_STEPS):
-            time.sleep(MERGE_S_PER_MILLION * job.millions if method.num_syncers else 0)
             run.step(loop.backward if method.makes_own_steps else loop.step(), num_samples=1)
         noted.append(totals(run, loop))
-    rounds = list(pairwise(noted[WARM_UP_ROUNDS - 1 :]))
-    pipe.send({name: statistics.median(b[name] - a[name] for a, b in rounds) for name in noted[-1]})
-    time.sleep(SHARED.deadline_s)  # the others may still need its values
-    os._exit(0)
+        rounds = list(pairwise(noted[WARM_UP_ROUNDS - 1 :]))
+        if len(rounds) == job.rounds:
+            pipe.send({k: statistics.median(b[k] - a[k] for a, b in rounds) for k in noted[-1]})
 
 
 def coordinate(job: argparse.Namespace, pipe: Connection) -> None:
@@ -144,9 +143,10 @@ def measure(job: argparse.Namespace) -> list[Row]:
         pipes = [[start(be_rank, worker, rank) for worker in range(2)] for rank in range(job.size)]
         pairs = [[pipe.recv() for pipe in pair] for pair in pipes]
     finally:
+        for process in processes:  # first, so that none reports the end of another
+            os.kill(process.pid, signal.SIGSTOP)
         for process in processes:
             process.kill()
-        for process in processes:
             process.join()
     return [{name: (one[name] + other[name]) / 2 for name in one} for one, other in pairs]
 
@@ -163,7 +163,8 @@ def main() -> None:
     for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # once, for all processes
         importlib.import_module(module)
     for name in job.methods:
-        job.method = build_method(name, {"inner_steps": INNER_STEPS, "codec": job.codec})
+        settings = {"inner_steps": INNER_STEPS, "codec": job.codec, **IN_STEP.get(name, {})}
+        job.method = build_method(name, settings)
         busiest_s = []
         for size in job.ranks:
             with tempfile.TemporaryDirectory() as folder:

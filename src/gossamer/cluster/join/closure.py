@@ -19,6 +19,7 @@ from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
 from gossamer.training.devices import Generators
+from gossamer.training.layout import new_like
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.utils.tensors import is_finite
@@ -101,7 +102,7 @@ class PointParameters(UserParameters):
                 "run.step: the closure has left no gradient in the model; it must call "
                 "`loss.backward()`, and zero the gradients before that, not after"
             )
-        gradient = torch.empty_like(self.flat)
+        gradient = new_like(self.flat)
         copies = []
         for index, own in enumerate(owns):
             grad = torch.zeros_like(own) if own.grad is None else own.grad

@@ -33,6 +33,7 @@ from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import SideStream
 from gossamer.training.engine import Engine, check_points
+from gossamer.training.layout import copy_of
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
@@ -377,7 +378,7 @@ class ThreadTrainer:
     ) -> tuple[list[Tensor], TrainReport]:
         engine = self._gradients
         check_points(points, num_batches, self._replica.layout.numel)
-        held = [point.clone() for point in points]  # other tasks run while the thread works
+        held = [copy_of(point) for point in points]  # other tasks run while the thread works
         pacer = self._pacer()
         return await self._timed(
             lambda: engine.gradients(self._replica, held, num_batches, on_step=pacer)

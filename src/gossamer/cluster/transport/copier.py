@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, gathered, on_ranks
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks, posted
 from gossamer.training.devices import SideStream, device_thread, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
@@ -112,7 +112,7 @@ class Copier:
         if payload.group.device.type == "cpu":
             return payload
         return self._copy(
-            reason, lambda: call(payload.group, function, payload).view(payload.shape)
+            reason, lambda: posted(payload.group, function, payload).view(payload.shape)
         )
 
     def _copy(self, reason: str, work: Callable[[], Tensor]) -> Copy:
