@@ -20,7 +20,7 @@ from harnesses.joining import coordinator_and_syncers
 from harnesses.shard_groups import gloo_groups
 
 LOOP_THREAD = "loop"
-ROUNDS, TENSORS = 4, 6
+ROUNDS, TENSORS, NUMEL = 3, 6, 7001
 
 
 class ThreadSite(GroupSite):
@@ -51,15 +51,15 @@ class Trained(NamedTuple):
 
 
 def train_sites(
-    folder: Path, method: gm.Method, sizes: tuple[int, ...], device: str = "cpu", numel: int = 7001
+    folder: Path, method: gm.Method, sizes: tuple[int, ...], device: str = "cpu"
 ) -> Trained:
-    """Train sites of so many ranks on tensors of `numel` values; the first site on `device`."""
-    weights, counts = torch.zeros(TENSORS, numel), dict[int, tuple[int, int]]()
+    """Train sites of so many ranks; the first site on `device`."""
+    weights, counts = torch.zeros(TENSORS, NUMEL), dict[int, tuple[int, int]]()
 
     def train(worker: int, site: Site) -> None:
         where = "cpu" if worker else device
-        model = nn.ParameterList(torch.zeros(numel) for _ in range(TENSORS)).to(where)
-        goals = torch.randn(TENSORS, numel, generator=torch_stream(0, worker)).to(where)
+        model = nn.ParameterList(torch.zeros(NUMEL) for _ in range(TENSORS)).to(where)
+        goals = torch.randn(TENSORS, NUMEL, generator=torch_stream(0, worker)).to(where)
         optimizer = torch.optim.SGD(model.parameters(), 0.01, foreach=False)
 
         def backward() -> float:
@@ -75,7 +75,7 @@ def train_sites(
                 if run.step(step, num_samples=6 // site.size) and group and not worker:
                     counts.setdefault(run.rounds_completed, (group.num_calls, group.num_posts))
         if not worker:
-            part = share_of(site, [numel])
+            part = share_of(site, [NUMEL])
             weights[:, part] = torch.stack([own.data[part].cpu() for own in model])
 
     folder.mkdir()

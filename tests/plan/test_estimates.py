@@ -145,6 +145,7 @@ def round_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank_costs, "PAUSE_S_PER_PARAMETER", 8e-9)
     monkeypatch.setattr(rank_costs, "CODEC_PAUSE_FACTOR", 1.5)
     monkeypatch.setattr(rank_costs, "SHARDED_PAUSE_FACTOR", 1.0)
+    monkeypatch.setattr(rank_costs, "DIRECTING_SHARE", 0.0)
     monkeypatch.setattr(rank_costs, "CHECKPOINT_COPY_BYTES_PER_S", 4e9)
     monkeypatch.setattr(rank_costs, "TEMPORARIES_SHARE", 0.5)
 
@@ -175,11 +176,15 @@ def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float)
 
 
 @pytest.mark.usefixtures("round_costs")
-@pytest.mark.parametrize(("gpus", "pause_s"), [("1xH100", 8), ("4xH100", 1.5 * 8 / 4)])
+@pytest.mark.parametrize(
+    ("gpus", "pause_s"), [("1xH100", 8), ("4xH100", 1.5 * 8 / 4 + 1), ("8xH100", 1.5 * 8 / 8 + 1)]
+)
 def test_only_a_sharded_site_pays_for_directing_its_ranks(
     gpus: str, pause_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rank_costs, "SHARDED_PAUSE_FACTOR", 1.5)
+    monkeypatch.setattr(rank_costs, "DIRECTING_SHARE", 0.5)
+    monkeypatch.setattr(rank_costs, "DIRECTED_PARAMETERS_MAX", 250e6)  # 1 s with any ranks
     asked = two_sites(sites=[{"gpus": gpus}] * 2, payload_dtype="fp32", checkpoint_every=0)
     assert estimate(asked, "diloco").pause_s == pytest.approx(pause_s, rel=1e-3)
 

@@ -8,14 +8,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MAX
+
 PAUSE_S_PER_PARAMETER = 1.6 / 64e6
 """Seconds of one core for the arithmetic and the copies of one exchange in fp32."""
 
 CODEC_PAUSE_FACTOR = 1.2
 """The factor on that time with a codec."""
 
-SHARDED_PAUSE_FACTOR = 2.0
-"""The factor on a rank's share of that time in a site of several, which rank 0 also directs."""
+SHARDED_PAUSE_FACTOR = 1.2
+"""The factor on a rank's share of that time in a site of several (`benchmarks/site_cpu.py`)."""
+
+DIRECTING_SHARE = 0.35
+"""What rank 0 adds for the site's messages, as a share of a single process's time."""
+
+DIRECTED_PARAMETERS_MAX = SEGMENT_VALUES_MAX * SEGMENT_MESSAGES_MAX // 2
+"""The size from which a model's messages become longer instead of more."""
 
 CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 """The rate at which one core copies state for a checkpoint, which is written beside training."""
@@ -48,5 +56,8 @@ class StateBytes:
 def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:
     """Return the seconds of arithmetic, copies and encoding for one exchange of the model."""
     factor = CODEC_PAUSE_FACTOR if has_codec else 1.0
-    factor *= SHARDED_PAUSE_FACTOR if num_ranks > 1 else 1.0
-    return factor * PAUSE_S_PER_PARAMETER * num_parameters / num_ranks
+    work = num_parameters
+    if num_ranks > 1:
+        directing = DIRECTING_SHARE * min(num_parameters, DIRECTED_PARAMETERS_MAX)
+        work = SHARDED_PAUSE_FACTOR * num_parameters / num_ranks + directing
+    return factor * PAUSE_S_PER_PARAMETER * work

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 from torch import Tensor
 
@@ -13,10 +13,13 @@ from gossamer.sharding.placement import LocalShard
 from gossamer.sharding.tensor import ShardedTensor
 from gossamer.utils.tensors import as_one_call
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
-def elementwise(combine: Callable[[list[Any]], Any] | None = None) -> Callable[[F], F]:
+def elementwise(
+    combine: Callable[[list[Any]], Any] | None = None,
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorator for a function that treats all positions of its vectors alike and separately.
 
     It is `as_one_call`. If the vectors are sharded alike, each rank calls the function on its own
@@ -30,8 +33,8 @@ def elementwise(combine: Callable[[list[Any]], Any] | None = None) -> Callable[[
             the function returns nothing, and rank 0 does not wait for the others.
     """
 
-    def decorate(function: F) -> F:
-        whole = as_one_call(function)
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        whole: Callable[..., R] = as_one_call(function)
 
         @on_ranks
         @wraps(function)
@@ -39,7 +42,7 @@ def elementwise(combine: Callable[[list[Any]], Any] | None = None) -> Callable[[
             return whole(*_own(args), **{name: _own(value) for name, value in named.items()})
 
         @wraps(function)
-        def anywhere(*args: Any, **named: Any) -> Any:
+        def anywhere(*args: P.args, **named: P.kwargs) -> Any:
             group = _common_group(_tensors_in((*args, *named.values())))
             if group is None:
                 return whole(*args, **named)
@@ -47,7 +50,7 @@ def elementwise(combine: Callable[[list[Any]], Any] | None = None) -> Callable[[
                 return group.post(on_own_parts, args, named)
             return combine(group.call(on_own_parts, args, named))
 
-        return cast(F, anywhere)
+        return anywhere
 
     return decorate
 

@@ -218,6 +218,9 @@ class Pusher:
 
 def cuts_of(source: Placement, target: Placement, rank: int, itemsize: int) -> list[Cut]:
     """Return the pieces that `rank` sends, for a payload placed as `source` to lie as `target`."""
+    if source == target:
+        num_bytes = source.local_numel(rank) * itemsize
+        return [Cut(rank, 0, 0, num_bytes)] if num_bytes else []
     edges = np.union1d(source.edges, target.edges)
     senders, receivers = (
         each.ranks[np.searchsorted(each.edges, edges[:-1], side="right") - 1].tolist()

@@ -1,0 +1,39 @@
+"""Rounds of whole sites: rank 0 seldom waits for its ranks, and the bits are a single process's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossamer as gm
+from gossamer.cluster.transport.data_path import DataPath
+from gossamer.cluster.transport.site_path import SitePath
+from harnesses.thread_sites import train_sites
+
+# With the blocking calls and all commands that a round of two steps may take. Timing adds a call
+# to some messages, and moves others into the next round; usually there are half as many calls.
+SYSTEMS = [
+    (gm.DiLoCo(inner_steps=2), 40, 70),
+    (gm.FactoredGossip(inner_steps=2), 70, 90),
+    (gm.GASLoC(inner_steps=2, local_steps="equal"), 12, 20),
+    (gm.LocalMixVR(inner_steps=2), 80, 170),
+    (gm.DecoupledDiLoCo(inner_steps=2, fragments=2, quorum=2, due_steps=0), 60, 80),
+]
+
+
+@pytest.mark.parametrize(("method", "calls", "commands"), SYSTEMS, ids=[s[0].name for s in SYSTEMS])
+def test_a_round_takes_few_commands(
+    method: gm.Method, calls: int, commands: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As many segments and blocks as in a large model, and they go from rank to rank.
+    monkeypatch.setattr(DataPath, "_is_large", lambda _, header, *__: header.num_bytes > 4096)
+    monkeypatch.setattr("gossamer.comm.segments.PAIR_VALUES_MIN", 1024)
+    monkeypatch.setattr("gossamer.training.layout.SHARDED_BLOCK_VALUES", 1024)
+    monkeypatch.setattr(SitePath, "bytes_before_go", lambda *_: 0)  # as on any short path
+    sites = train_sites(tmp_path / "sites", method, (2, 2))
+    alone = train_sites(tmp_path / "alone", method, (1, 1))
+    assert torch.equal(sites.weights, alone.weights)
+    assert 0 < sites.num_calls <= calls
+    assert sites.num_calls + sites.num_posts <= commands
