@@ -89,7 +89,6 @@ def probe(
         gossamer probe --join 10.0.0.1:7700 --listen 10.0.0.2:7701 --certs certs
     """
     require_cluster_extra()
-    from gossamer.cluster.net.certs import certified_worker
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.probe import Probe
     from gossamer.deployment import credentials_of
@@ -98,16 +97,7 @@ def probe(
         raise ConfigError(
             "give --workers N at the site that listens, and --join HOST:PORT at the others"
         )
-    if join is None:
-        if index not in (None, 0):
-            raise ConfigError(f"--index {index}: the site that listens is worker 0")
-        index = 0
-    elif index is None:
-        if certs is None:
-            raise ConfigError("without --certs, say which worker this site is: --index 1, 2, ...")
-        index = certified_worker(certs)
-    if join is not None and index < 1:
-        raise ConfigError(f"--index {index}: the sites that join are workers 1, 2, ...")
+    index = _own_index(index, certs, is_leader=join is None)
     check_ending("--out", out, ".toml")  # by which the option --link of a plan tells it from a rate
     if out.is_dir():
         raise ConfigError(f"--out {str(out)!r} is a folder; name a file, such as links.toml")
@@ -134,6 +124,23 @@ def probe(
 
     stdout_console().print(_table(measured), "", _limits_table(measured))
     print_note(f'written: {out}; for a plan: --link {out}; in a recipe: network = "{out}"')
+
+
+def _own_index(index: int | None, certs: Path | None, *, is_leader: bool) -> int:
+    """Return this site's index: 0, the given one, or its certificate's. Raises `ConfigError`."""
+    from gossamer.cluster.net.certs import certified_worker
+
+    if is_leader:
+        if index not in (None, 0):
+            raise ConfigError(f"--index {index}: the site that listens is worker 0")
+        return 0
+    if index is None:
+        if certs is None:
+            raise ConfigError("without --certs, say which worker this site is: --index 1, 2, ...")
+        index = certified_worker(certs)
+    if index < 1:
+        raise ConfigError(f"--index {index}: the sites that join are workers 1, 2, ...")
+    return index
 
 
 def _print_join_command(certs: Path | None, address: str) -> None:

@@ -212,9 +212,7 @@ def join(
     if method.makes_own_steps:
         _check_own_steps(method, master_weights, rejoin_moments)
     _warn_of_crashing_forks()
-    address, environment = _environment(address)
-    if site is None and worker is None:
-        environment.check_alone(os.environ)
+    address, environment = _environment(address, is_alone=site is None and worker is None)
     if folder is not None:
         Home.of(folder)  # refuses a URL that nothing can write to
     listen = listen or join_address(environment.host or "127.0.0.1", 0)
@@ -252,8 +250,12 @@ def join(
     return run
 
 
-def _environment(address: str | None) -> tuple[str, WorkerEnvironment]:
-    """Return the coordinator's address, and without a given one what a launcher has set."""
+def _environment(address: str | None, *, is_alone: bool) -> tuple[str, WorkerEnvironment]:
+    """Return the coordinator's address, and without a given one what a launcher has set.
+
+    Args:
+        is_alone: the program has named neither a site nor its index.
+    """
     environment = (
         WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
     )
@@ -261,6 +263,8 @@ def _environment(address: str | None) -> tuple[str, WorkerEnvironment]:
         raise ConfigError(
             "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch`"
         )
+    if is_alone:
+        environment.check_alone(os.environ)
     return environment.coordinator, environment
 
 
