@@ -305,8 +305,11 @@ class ShardGroup:
         with suppress(RunFailed):  # whoever calls next is told
             with self._lock, self._ranks_alive():
                 self._connected()
+            seen = self.num_calls
             while not self._closing.wait(TICK_S):
-                self._command(_CALL, _nothing, ())
+                if seen == self.num_calls or self._failure is not None:
+                    self._command(_CALL, _nothing, ())
+                seen = self.num_calls
         with self._lock:
             for channel in self._channels.values():
                 with suppress(OSError, RuntimeError):  # that one has ended; the others still wait

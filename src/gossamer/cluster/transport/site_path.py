@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -46,12 +47,21 @@ _ADVICE = (
 
 
 @dataclass(eq=False)
+class _Notices:
+    """The notices of one payload that the event loop has not been woken for."""
+
+    num_due: int  # ranks whose last notice has not come
+    held: list[tuple[int, Any, float]] = field(default_factory=list)  # rank, notice and time
+
+
+@dataclass(eq=False)
 class _SitePush:
     """The pushes of all ranks for one payload."""
 
     route: Route
     report: OnPushed
     busy: set[int]  # the ranks whose bytes have not all left
+    notices: _Notices
     is_held: bool
     call: Future[Any] = field(init=False)  # the newest
     paths: list[PathKind] = field(default_factory=list)
@@ -63,6 +73,7 @@ class _SiteArrival:
 
     arrival: Arrival
     busy: set[int]  # the ranks that await blocks
+    notices: _Notices
     parts: dict[int, Progress] = field(default_factory=dict)
 
 
@@ -97,6 +108,7 @@ class SitePath(DataPath):
         self._arrivals: dict[str, _SiteArrival] = {}
         self._ended: dict[str, bool] = {}  # pushes, of which the ranks learn with the next one
         self._why_chunks = "its own warning has the cause"
+        self._hearing = threading.Lock()
         self._is_used = self._is_closed = False
 
     async def start(self, address: str, data_port: int | None) -> None:
@@ -161,7 +173,8 @@ class SitePath(DataPath):
         }
         self._ended = {}
         busy = set(payload.placement.ranks.tolist())
-        push = self._pushes[token.hex()] = _SitePush(route, report, busy, is_held=share < 1)
+        push = _SitePush(route, report, busy, _Notices(len(busy)), is_held=share < 1)
+        self._pushes[token.hex()] = push
         self._share_rate()
         push.call = self._order(ranks.push, payload, order, on_error=report)
         return Departure(
@@ -244,7 +257,8 @@ class SitePath(DataPath):
         if token in self._arrivals:
             raise Refused(Reason.INTERRUPTED, "another stream has its blocks")
         arrival = Arrival(manifest.token, partial(self._cancel, sender, token))
-        self._arrivals[token] = _SiteArrival(arrival, set(placement.ranks.tolist()))
+        busy = set(placement.ranks.tolist())
+        self._arrivals[token] = _SiteArrival(arrival, busy, _Notices(len(busy)))
         self._share_rate()
         try:
             return await self._result(begin, waiting), arrival
@@ -279,8 +293,28 @@ class SitePath(DataPath):
     # ---------------------------------------------------------------------------- calls and notices
 
     def _hear(self, rank: int, notice: Any) -> None:
-        """See `OnNotice`."""
-        call_in(self._loop, self._note, rank, notice, time.monotonic())
+        """See `OnNotice`. A success waits for the other ranks', unless they share a rate."""
+        heard = [(rank, notice, time.monotonic())]
+        about: _SitePush | _SiteArrival | None = None
+        is_last, error = True, None
+        match notice:
+            case [ranks.PUSHED, token, error, _]:
+                about = self._pushes.get(token)
+            case [ranks.TAKEN, token, numbers, error]:
+                about, is_last = self._arrivals.get(token), Progress(*numbers).is_over
+        with self._hearing:
+            if about is not None and self._rate is None:
+                notices = about.notices
+                notices.held += heard
+                notices.num_due -= is_last
+                if is_last and error is None and notices.num_due > 0:
+                    return
+                heard, notices.held = notices.held, []
+            call_in(self._loop, self._note_all, heard)
+
+    def _note_all(self, heard: list[tuple[int, Any, float]]) -> None:
+        for each in heard:
+            self._note(*each)
 
     def _note(self, rank: int, notice: Any, at: float) -> None:
         match notice:
