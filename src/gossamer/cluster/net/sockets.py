@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import ssl
 import threading
@@ -77,6 +78,7 @@ class Connection:
             connected.close()
             raise
         self._socket = connected
+        self._is_tcp = connected.family in (socket.AF_INET, socket.AF_INET6)
 
     def handshake(self, timeout_s: float) -> Identity | None:
         """Set the timeout, and return who is at the other end; None in plain text."""
@@ -94,7 +96,7 @@ class Connection:
         None if there is none, or if the other end is on this machine and so may be a forwarder.
         """
         usage = tcp_usage(self._socket)
-        if usage is None or self._socket.family not in (socket.AF_INET, socket.AF_INET6):
+        if usage is None or not self._is_tcp:
             return None
         return (
             None if is_loopback(self._socket.getpeername()[0]) else usage.least_round_trip_s or None
@@ -102,7 +104,7 @@ class Connection:
 
     def keep_alive(self, period_s: float) -> None:
         """Have the kernel probe the idle connection, so that no NAT or firewall forgets it."""
-        if self._socket.family not in (socket.AF_INET, socket.AF_INET6):
+        if not self._is_tcp:
             return  # a tunnel has pings of its own
         seconds = int(min(max(period_s, 1), _PROBE_MAX_S))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -112,7 +114,16 @@ class Connection:
             ("TCP_KEEPINTVL", seconds),
             ("TCP_KEEPCNT", _PROBES_MAX),
         ):
-            if hasattr(socket, name):
+            self._set_tcp_option(name, value)
+
+    def limit_unsent(self, num_bytes: int) -> None:
+        """Have the kernel take no more while so many bytes wait for their first transmission."""
+        self._set_tcp_option("TCP_NOTSENT_LOWAT", num_bytes)
+
+    def _set_tcp_option(self, name: str, value: int) -> None:
+        """Set an option if this system has it; sandboxes lack some."""
+        if self._is_tcp and hasattr(socket, name):
+            with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def set_timeout(self, timeout_s: float) -> None:
@@ -143,27 +154,40 @@ class Connection:
     def write_ready(self, parts: list[memoryview]) -> list[memoryview]:
         """With the timeout 0, write as much as is taken; return the rest, which has to be next."""
         rest = [part for part in parts if part]
+        has_tls = isinstance(self._socket, ssl.SSLSocket)
+        if has_tls:  # or each record would pass through the kernel by itself
+            self._set_tcp_option("TCP_CORK", 1)
         with contextlib.suppress(*_NOT_READY):
             while rest:
-                if isinstance(self._socket, ssl.SSLSocket):
-                    count = self._socket.send(rest[0])
-                else:
-                    count = self._socket.sendmsg(rest)
+                count = self._socket.send(rest[0]) if has_tls else self._socket.sendmsg(rest)
                 while rest and count >= len(rest[0]):
                     count -= len(rest.pop(0))
                 if count:
                     rest[0] = rest[0][count:]
+        if has_tls:
+            self._set_tcp_option("TCP_CORK", 0)
         return rest
 
     def read_ready(self) -> bytes:
-        """With the timeout 0, return some of the bytes that have come, if there are any."""
-        try:
-            data = self._socket.recv(_RECORD_BYTES)
-        except _NOT_READY:
-            return b""
-        if not data:
-            raise ConnectionError("the other end has closed the connection")
+        """With the timeout 0, return the few bytes that have come, if there are any."""
+        data = b""
+        with contextlib.suppress(*_NOT_READY):
+            while len(data) < _RECORD_BYTES and (more := self._socket.recv(_RECORD_BYTES)):
+                data += more
+            if not data:
+                raise ConnectionError("the other end has closed the connection")
         return data
+
+    def await_bytes(self, num_bytes: int, timeout_s: float) -> None:
+        """Sleep until most of so many bytes have come, in place of waking for each packet."""
+        if self._is_tcp and num_bytes > 2 * _RECORD_BYTES:
+            readable = select.poll()
+            readable.register(self._socket, select.POLLIN)
+            most = num_bytes - _RECORD_BYTES  # TLS may have taken some already
+            with contextlib.suppress(OSError):  # a system without the option
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, most)
+                readable.poll(1000 * timeout_s)
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
     def fileno(self) -> int:
         """Return the descriptor to poll."""

@@ -17,6 +17,7 @@ from gossamer.cluster.transport.growth import ConnectionSearch, SendWindow
 from gossamer.cluster.transport.wire import Reason, Refused
 
 _UNCONFIRMED_MAX = 1024  # blocks, whose receipts fit into any socket's buffer
+_UNSENT_SHARE, _UNSENT_BYTES_LEAST = 1 / 8, 64 << 10  # of the window: half a round trip
 _PING = BLOCK_HEADER.pack(*BlockHeader(NO_TOKEN))
 
 OnPushed = Callable[[Refused | None], None]
@@ -120,6 +121,10 @@ class Lane:
         self._checksum = xxh3_64_intdigest(memory)
         if block.checksum not in (None, self._checksum):
             return  # its message is over and its memory in other use, which a rank learns late
+        if not self._growth.is_short:  # if it slows down, it must not hold what others could carry
+            self.connection.limit_unsent(
+                int(max(_UNSENT_SHARE * self.window.num_bytes, _UNSENT_BYTES_LEAST))
+            )
         now = time.monotonic()
         ping = b""
         if not self.unconfirmed_bytes:

@@ -36,6 +36,7 @@ _REPLACE_S, _REPLACE_MAX_S = 1.0, 30.0  # before a pool that has other connectio
 _SILENT_KEEPALIVES = 1.5  # a connection is replaced twice before its messages' watchdogs give up
 _FAILURES_MAX = 5  # connections in a row that delivered nothing
 _BACKOFF_S = 0.05
+_GATHER_ROUND_TRIPS, _GATHER_S_MAX = 1 / 16, 0.01  # to serve several connections in one waking
 _LOOK_S = 0.05  # between a busy pool's looks at its timeouts
 
 
@@ -195,6 +196,8 @@ class Pool:
 
     def _serve_sockets(self, *, may_wait: bool) -> None:
         """Wait for an order, a receipt or room to write, and serve the connections."""
+        if may_wait and len(self.lanes) > 1 and self._uplink.limiter.rate is None:
+            time.sleep(min(_GATHER_ROUND_TRIPS * self.growth.round_trip_s, _GATHER_S_MAX))
         now = time.monotonic()
         wait_s = _LOOK_S if may_wait else 0.0
         sockets = select.poll()

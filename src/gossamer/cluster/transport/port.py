@@ -27,6 +27,7 @@ from gossamer.cluster.transport.wire import ID_BYTES, Refused
 _log = logging.getLogger(__name__)
 
 _RECEIPT_S = 0.05  # within a block, so that a slow link shows progress
+_GATHER_S = 0.15  # for which a block may gather in the kernel; it comes in a burst each round trip
 _SILENT_S = 60.0  # within a block, beyond the keepalive; the sender gives up long before
 _CONNECTIONS_LEAST = 1024  # each rank of each peer may have one, and more on a long path
 _ACCEPT_S = 0.5  # not every system wakes a thread whose listening socket is shut down
@@ -161,6 +162,7 @@ class _BlockReader:
     def _fill(self, memory: memoryview, slot: Slot | None) -> None:
         is_paced = self.limiter.rate is not None
         step = block_bytes(self.limiter.rate)
+        self.connection.await_bytes(min(len(memory), step), _GATHER_S)
         due_at = time.monotonic() + _RECEIPT_S
         filled = 0
         while filled < len(memory):
