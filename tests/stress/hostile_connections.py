@@ -29,6 +29,7 @@ import torch
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_name
+from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.membership.spec import SharedSettings
@@ -86,10 +87,8 @@ def work(job: Job, worker: int, address: str, certs: Path, pipe: Connection) -> 
         elif kind in ("lost", "out_of_sync"):
             pipe.send((kind, fields))
 
-    process = Telling(
-        job, coordinator=address, worker=worker, events=tell, digests=False,
-        credentials=Credentials.load(certs, worker_name(worker)),
-    )  # fmt: skip
+    link = ProcessLink(address, credentials=Credentials.load(certs, worker_name(worker)))
+    process = Telling(job, link=link, worker=worker, events=tell, digests=False)
     asyncio.run(process.run())
     pipe.send(("end", {"parameters": process._replica.parameters.numpy().tobytes()}))
 

@@ -22,7 +22,7 @@ from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.transport.wire import ID_BYTES, Header, Reason, Refused
 from gossamer.errors import ConfigError
 
-BLOCK_BYTES_MAX = 1 << 19  # a block is still in the cache when it is checked
+BLOCK_BYTES_MAX = 1 << 20  # a block is still in the cache when it is checked
 BLOCK_BYTES_LEAST = 1 << 10  # pieces are cut at multiples of it, so that no value is split
 ROOM_BYTES = 256 << 20  # that a process grants to all its peers together
 RANKS_MAX = 4096

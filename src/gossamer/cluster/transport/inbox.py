@@ -115,6 +115,7 @@ class Inbox(Mailbox[IncomingMessage]):
         self._withdrawn: dict[Key, bytes] = {}  # ids of messages whose withdrawal came first
         self._untaken: dict[tuple[int, bool], int] = {}  # bytes by sender and whether control
         self._counts: dict[int, int] = {}  # entries by sender
+        self._held: dict[IncomingMessage, None] = {}  # that have waited for room, in their order
         self._closing = False
 
     def offer(self, header: Header) -> IncomingMessage:
@@ -164,6 +165,7 @@ class Inbox(Mailbox[IncomingMessage]):
         if self._has_room(entry):
             self._allocate(entry)
             return True
+        self._held[entry] = None
         admitted = entry.admitted = asyncio.get_running_loop().create_future()
         try:
             await asyncio.wait([admitted], timeout=patience_s)
@@ -193,8 +195,10 @@ class Inbox(Mailbox[IncomingMessage]):
 
     def _admit_waiting(self) -> None:
         """Admit the held entries that have room now."""
-        for entry in list(self._incoming.values()):
-            if entry.is_held and entry.admitted is not None and self._has_room(entry):
+        for entry in list(self._held):
+            if not entry.is_held:
+                self._held.pop(entry, None)
+            elif entry.admitted is not None and self._has_room(entry):
                 self._allocate(entry)
 
     def complete(self, entry: IncomingMessage) -> None:

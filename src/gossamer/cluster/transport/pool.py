@@ -28,7 +28,7 @@ from gossamer.cluster.transport.pacing import RateLimiter
 
 _log = logging.getLogger(__name__)
 
-_BLOCKS_OF_WINDOW, _BLOCK_BYTES_LEAST = 8, 32 << 10
+_BLOCKS_OF_WINDOW, _BLOCK_BYTES_LEAST = 4, 32 << 10
 _WINDOW_BYTES_MAX = 64 << 20  # of one connection
 _WINDOW_BYTES_LEAST = 2 << 20  # of a pool: its receipts may wait in a deep queue
 _SHARED, _SHARED_BYTES_LEAST = 0.25, 96 << 10  # of the windows of short paths that share a link
@@ -165,10 +165,11 @@ class Pool:
         free = [lane for lane in windows if lane.has_room(windows[lane])]
         free.sort(key=lambda lane: lane.unconfirmed_bytes / windows[lane])
         limiter = self._uplink.limiter
+        count = _BLOCKS_OF_WINDOW * min(self._wanted, 2)  # more let connections end together
         for lane in free:
             if not self._has_pieces():
                 break
-            wanted = max(windows[lane] / _BLOCKS_OF_WINDOW, _BLOCK_BYTES_LEAST)
+            wanted = max(windows[lane] / count, _BLOCK_BYTES_LEAST)
             block = self._queue[0].cut(block_bytes(limiter.rate, wanted))
             if not self._queue[0].memory:
                 self._queue.popleft()

@@ -314,7 +314,7 @@ class Sending:
         assert self._watchdog is not None
         put, period_s = partial(self._put, call), self._sender.keepalive_s / 4
         stream = SendingStream(header, put, call.cancel, self._watchdog, period_s)
-        writer = asyncio.get_running_loop().create_task(self._write(call, stream))
+        writer = asyncio.get_running_loop().create_task(self._write(stream))
         verdict: Reply | None = None
         self._is_attempting = True
         self._attempted_at = asyncio.get_running_loop().time()
@@ -393,7 +393,7 @@ class Sending:
             self._sender.counters.bytes_sent += max(num_bytes - max(self._moved, 0), 0)
         self._moved = max(self._moved, num_bytes)
 
-    async def _write(self, call: aio.StreamStreamCall[bytes, bytes], stream: SendingStream) -> None:
+    async def _write(self, stream: SendingStream) -> None:
         """Write header, payload and trailer. Errors of the stream are left to `_read`."""
         payload = self._payload
         if payload is None:
@@ -404,7 +404,6 @@ class Sending:
             self.is_written = True
             if self._on_written is not None:
                 self._on_written()
-            await call.done_writing()
         except RPC_ERRORS:
             pass  # `_read` has the reason, or the verdict that made the receiver hang up
 
