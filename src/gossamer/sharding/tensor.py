@@ -146,7 +146,9 @@ def call(
     return _handle(group, group.call(function, *args))
 
 
-def posted(group: ShardGroup, function: Callable[..., LocalShard], *args: Any) -> ShardedTensor:
+def posted(
+    group: ShardGroup, function: Callable[..., LocalShard | None], *args: Any
+) -> ShardedTensor:
     """Return a handle as `call` does, without waiting for the ranks; see `ShardGroup.post`."""
     stored = group.post(function, *args)
     assert stored is not None
