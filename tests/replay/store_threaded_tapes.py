@@ -11,7 +11,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 COMMIT = "4d306f81"
-STORED = HERE.parent / "releases/stored" / COMMIT / "threaded-tapes.tar.gz"
+STORED = HERE.parent / "releases/stored" / COMMIT / "threaded_tapes.tar.gz"
 RUN_ALL = """
 import json, pathlib, pytest, threaded
 threaded.cut_into_segments(pytest.MonkeyPatch())
