@@ -119,8 +119,21 @@ class UserParameters:
         values = (self.flat if flat is None else flat)[slice(*self._offsets[index : index + 2])]
         return TensorRange(own, self._shares[index], values, self.shapes[index])
 
-    def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
-        """Yield each of these parameters as the model has it now.
+    def _is_view(self, own: Tensor, index: int) -> bool:
+        """Return whether a parameter is its slot's memory; cheap, as it may be asked each step."""
+        flat = self.flat
+        return (
+            self._site.size == 1
+            and type(own) is nn.Parameter
+            and own.is_cpu
+            and flat.is_cpu
+            and own.dtype is flat.dtype
+            and own.is_contiguous()
+            and own.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
+        )
+
+    def _parameters(self, slots: Slots = None, *, views: bool = True) -> Iterator[TensorRange]:
+        """Yield these parameters as the model has them now; views of the vector only if `views`.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
         """
@@ -133,7 +146,7 @@ class UserParameters:
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
             self._owns[index] = own
-            if slots is None or index in slots:
+            if (slots is None or index in slots) and (views or not self._is_view(own, index)):
                 yield self._locate(own, index)
         for name, parameter in named.items():
             if parameter.requires_grad:
@@ -232,7 +245,10 @@ class UserParameters:
     @as_one_call
     def give(self, slots: Slots = None) -> None:
         """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
-        for own, part, flat, shape in (*self._parameters(slots), *self._masters(slots)):
+        for own, part, flat, shape in (
+            *self._parameters(slots, views=False),
+            *self._masters(slots),
+        ):
             self._site.write(own, part, flat, shape)
             beat()
         self._buffers = self._buffers.moved_with(self.model)
@@ -260,7 +276,7 @@ class UserParameters:
         For weights with fewer bits than the flat vector, their change is added to it: it keeps the
         digits that they cannot hold, so that small outer updates add up.
         """
-        for own, part, flat, _ in self._parameters(slots):
+        for own, part, flat, _ in self._parameters(slots, views=False):
             beat()
             now = self._site.read(own, part)
             if is_same_memory(now, flat):
