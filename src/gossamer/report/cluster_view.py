@@ -181,7 +181,10 @@ def newest_events(status: Status) -> list[Mapping[str, Any]]:
             for event in status["events"]
         )
     ]
-    return sorted([*earlier, *status["events"]], key=lambda event: -event["age_s"])
+    # A measurement of every round would crowd out the rest.
+    outdated = [event for event in status["events"] if event["kind"] == "disagreement"][:-1]
+    recent = [event for event in status["events"] if event not in outdated]
+    return sorted([*earlier, *recent], key=lambda event: -event["age_s"])
 
 
 def _failures(row: Mapping[str, Any]) -> str:

@@ -246,3 +246,9 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
     run.boxes[0].put("boundary", boundary(1), 0)
     assert len(run.read().of("boundary")) == 1
     run.store.close()
+
+
+def test_status_lists_only_the_newest_disagreement() -> None:
+    kinds = ["disagreement", "lost", "disagreement", "joined"]
+    events = [{"kind": kind, "age_s": 9 - at, "fields": {}} for at, kind in enumerate(kinds)]
+    assert newest_events({"incidents": [], "events": events}) == events[1:]
