@@ -222,7 +222,7 @@ class Tunnels:
             self._say_once(
                 "data ports of peers cannot be dialled. Large payloads go in tunnels to the port "
                 "that a site's rank 0 listens at, which takes more CPU time; on links above "
-                "about 1 Gbit/s, let the machines of all sites connect to any port of each other"
+                "about 500 Mbit/s, let the machines of all sites connect to any port of each other"
             )
 
     def _say_once(self, message: str) -> None:

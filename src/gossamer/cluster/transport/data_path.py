@@ -199,7 +199,7 @@ class DataPath:
         return (
             f"worker {self._worker} cannot reach the data port of worker {route.worker} ({why}). "
             f"Large payloads go through the port that it listens at instead, which takes more CPU "
-            f"time; on links above about 1 Gbit/s, open a second port there and name it with "
+            f"time; on links above about 500 Mbit/s, open a second port there and name it with "
             f"--data-port (data_port of gm.join)"
         )
 
