@@ -49,7 +49,7 @@ def test_the_rules_hold_with_a_large_model_on_slow_links_too() -> None:
         with_slow_links(random_fault_case(seed)).verify()
 
 
-@pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 4184, 4512, 6409, 6639])
+@pytest.mark.parametrize("seed", [369, 913, 1162, 1266, 1701, 4184, 4512, 6409, 6639])
 def test_plans_that_once_went_wrong(seed: int) -> None:
     """What went wrong in each.
 
@@ -57,6 +57,7 @@ def test_plans_that_once_went_wrong(seed: int) -> None:
     913: the last worker with the state was given up;
     1162, 1266: a worker that was given up waited for its own place, as the coordinator, without its
     store, had forgotten it;
+    1701: a worker's second outage renewed its lease during the first, and its partner was evicted;
     4184: a worker that came back to a coordinator without its store went by what it knew before;
     4512: a worker that was frozen in the last vote finished with another model than the others;
     6409: messages to a former process counted;

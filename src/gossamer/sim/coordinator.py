@@ -233,9 +233,10 @@ class SimCoordinator:
         """Record the last report of a process that is frozen or cut off from now on."""
         if self._connected.get(process.peer_id) is not process:
             return
-        self._collect_report(process)
-        self._boundaries.abandon_checkpoints()
         now_ns = self._loop.time_ns()
+        if self._plan.in_reach_at(process.peer_id, now_ns - 1) < now_ns:  # outages may overlap
+            self._collect_report(process)
+        self._boundaries.abandon_checkpoints()
         self._loop.call_weakly_at_ns(now_ns + self._keepalive_ns, self._drop_connection, process)
         self._schedule_next_outage(process)
 
