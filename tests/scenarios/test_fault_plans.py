@@ -57,7 +57,7 @@ def test_plans_that_once_went_wrong(seed: int) -> None:
     913: the last worker with the state was given up;
     1162, 1266: a worker that was given up waited for its own place, as the coordinator, without its
     store, had forgotten it;
-    1701: a worker's second outage renewed its lease during the first, and its partner was evicted;
+    1701: a worker that waited for the receipt of a cut-off partner was evicted as hung;
     4184: a worker that came back to a coordinator without its store went by what it knew before;
     4512: a worker that was frozen in the last vote finished with another model than the others;
     6409: messages to a former process counted;

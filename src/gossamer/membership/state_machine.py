@@ -622,7 +622,10 @@ class Membership:
         self.losses = [*self.losses, loss][-KEPT_LOSSES:]
         self._events.append(("lost", loss.model_dump(mode="json")))
         for other in self.seats:
-            if other.waiting_for_peer:
+            # It may be waiting for a receipt from that one, which its reports do not show.
+            is_heard = now_s - other.last_report_s <= self.plan.deadline_s / 2
+            exchanges = other.phase == "running" and not other.trains and other.busy is None
+            if other.waiting_for_peer or (is_heard and exchanges):
                 other.last_progress_s = now_s
             entry = other.entry
             if other.phase == "joining" and entry is not None and entry.donor == record.worker:
