@@ -219,8 +219,10 @@ def new_like(values: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return `torch.empty_like(values)`; for a large one on the host, in `returned_memory`."""
     dtype = dtype or values.dtype
     num_bytes = values.numel() * dtype.itemsize
-    if num_bytes < _HUGE_PAGE_BYTES or type(values) is not Tensor or not values.is_cpu:
+    if type(values) is not Tensor:
         return torch.empty_like(values, dtype=dtype)
+    if num_bytes < _HUGE_PAGE_BYTES or not values.is_cpu:
+        return values.new_empty(values.shape, dtype=dtype)  # without the strides of an expanded one
     return returned_memory(num_bytes).view(dtype).view(values.shape)
 
 
