@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from gossamer.plan.evidence import nearest_published
+from gossamer.plan.rank_costs import CHECKPOINT_COPY_BYTES_PER_S, exchange_s
 from gossamer.plan.scaling import token_factors
 
 ASKED = ("plan", "--parameters", "8B", "--tokens", "200B", "--link", "1Gbit/s", "--price", "2.5")
@@ -42,7 +43,8 @@ def test_a_few_slow_gpus_do_not_pay_for_the_loss(gossamer: Any) -> None:
     assert plan["alone"][0]["cost"] == pytest.approx(32 * 2.5 * work / h100 / 3600)
     train_s = work / (h100 + a100) / 1000  # a round has 100 steps of 2M tokens
     send_s = 8e9 * 16 / 1e9  # each of two sites sends half of the model twice
-    pause_s = (1.2 * 1.6 / 64e6 * 8e9 + 5 * 4 * 8e9 / 0.8e9) / 16  # arithmetic and a checkpoint
+    checkpoint_s = 5 * 4 * 8e9 / CHECKPOINT_COPY_BYTES_PER_S / 16
+    pause_s = exchange_s(8e9, 16, has_codec=True) + checkpoint_s
     rows = {row["method"]: row for row in plan["rows"]}
     for name, waits_s, perplexity in (("GlobalM1", 0, 19.42), ("diloco", send_s, 18.65)):
         factors = by_bisection(math.log(perplexity) / math.log(17.53), 1.5e9, 10e9)

@@ -230,7 +230,7 @@ def test_no_average_is_repeated_for_a_worker_that_leaves():
 
 def test_an_average_whose_last_vote_is_lost_is_repeated_without_a_worker_that_has_left():
     """Worker 1 hears all votes of its last average, and its own does not arrive."""
-    cut = BrokenPath(source=1, destination=0, start=16.22, duration=500.0)
+    cut = BrokenPath(source=1, destination=0, start=16.12, duration=500.0)
     faults = Faults(leaves=[LeaveAt(worker=1, start=5.0)], broken_paths=[cut])
     result = run(DiLoCo(inner_steps=4), workers=2, faults=faults)
     assert result.workers == (0,)

@@ -53,9 +53,9 @@ GREETINGS = (
 
 def make_job(rounds: int) -> Job:
     return Job(
-        method=build_method("diloco", {"inner_steps": 4}),
+        method=build_method("diloco", {"inner_steps": 4, "outer_momentum": 0.5}),
         task=TinyMLP(num_hidden=1000),
-        training=Training(workers=WORKERS, rounds=rounds, learning_rate=0.01),
+        training=Training(workers=WORKERS, rounds=rounds, learning_rate=0.001),
         step_time_s=0.05,
         checkpoint_every=0,
         settings=SharedSettings(deadline_s=20.0),

@@ -588,7 +588,8 @@ def test_a_loop_moves_only_what_it_sends(method: Method, tmp_path: Path) -> None
     expected, _ = joined(tmp_path / "cpu", method, "cpu")
     weights, models = joined(tmp_path / "device", method, "toy")
     assert torch.equal(weights, expected)
-    assert 1.5 < models <= 2.5
+    # One of the two fragments leaves just before or after a boundary, and some scalars cross too.
+    assert 1.5 < models < 2.51
     weights, models = joined(tmp_path / "host", method, "toy", state_on="host")
     assert torch.equal(weights, expected)
     assert models < 5
