@@ -143,23 +143,24 @@ class Route:
         """Return whether any channel is connected."""
         ready = grpc.ChannelConnectivity.READY
         is_ready = any(channel.get_state() is ready for channel in self._channels.values())
-        self._was_dialled |= is_ready and not self._has_detour
+        self._was_dialled |= is_ready and not self.has_detour
         return is_ready
 
     @property
-    def _has_detour(self) -> bool:
+    def has_detour(self) -> bool:
+        """Return whether new channels go through a tunnel."""
         return self._detour is not None and self._detour.address is not None
 
     @property
     def may_be_stranger(self) -> bool:
         """Return whether somebody else may answer at the peer's address, if that is private."""
-        return not self._has_detour and self._is_sought()
+        return not self.has_detour and self._is_sought()
 
     def _is_sought(self) -> bool:
         """Return whether there is no connection only because a path or a relay is waited for."""
         if self._detour is None or self._detour.failure is not None or self.own_expiry():
             return False
-        if not self._has_detour:
+        if not self.has_detour:
             return not self._is_ready() and not self._was_dialled
         control = self.channel(True)
         assert control is not None

@@ -233,6 +233,7 @@ class Sending:
         backoff = _BACKOFF_S
         try:
             while True:
+                had_detour = self._route.has_detour
                 try:
                     with cancellable():
                         verdict = await self._attempt()
@@ -243,7 +244,8 @@ class Sending:
                     trouble = verdict.text  # if GONE, it may not know yet that we are back
                 except _Broken as broken:
                     trouble = str(broken)
-                    if broken.permanent and not self._route.may_be_stranger:
+                    is_rerouted = self._route.has_detour != had_detour  # the old path has failed
+                    if broken.permanent and not (is_rerouted or self._route.may_be_stranger):
                         raise LinkFailed(
                             f"worker {self._route.worker} is not whom our certificates expect, or "
                             f"does not trust ours: {self._route.why_unreached() or trouble}"
