@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from gossamer.comm.segments import SEGMENT_MESSAGES_MAX, SEGMENT_VALUES_MAX
 
-PAUSE_S_PER_PARAMETER = 1.6 / 64e6
+PAUSE_S_PER_PARAMETER = 0.9 / 64e6
 """Seconds of one core for the arithmetic and the copies of one exchange in fp32."""
 
-CODEC_PAUSE_FACTOR = 1.2
+CODEC_PAUSE_FACTOR = 1.0
 """The factor on that time with a codec."""
 
 SHARDED_PAUSE_FACTOR = 1.2
