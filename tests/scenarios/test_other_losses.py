@@ -49,8 +49,10 @@ def test_processes_whose_state_nobody_has_kept_say_so_and_can_begin_again(cluste
         process.kill()
     run.start_coordinator()
     run.start_all()
-    told = run.coordinator.wait("waiting")["message"]
-    assert NOBODY_HAS_IT in told and "--begin-again" in told
+    count = 1
+    while NOBODY_HAS_IT not in (told := run.coordinator.wait("waiting", count=count)["message"]):
+        count += 1  # on a busy machine it first waits for the workers to start
+    assert "--begin-again" in told
     run.coordinator.kill()
     run.job_options["coordinator_settings"] = {"begin_again": True}
     run.start_coordinator()
