@@ -158,6 +158,7 @@ def values_reach_layers_that_are_cut_in_any_direction(address: str) -> None:
     site.barrier()
     if site.is_leader:
         values.whole.copy_(torch.arange(26.0))
+        site.finish_arithmetic(values.device)  # as the engine does before each turn of the loop
     site.barrier()
     given = values.flat.clone()
     values.give()
