@@ -622,10 +622,11 @@ class Membership:
         self.losses = [*self.losses, loss][-KEPT_LOSSES:]
         self._events.append(("lost", loss.model_dump(mode="json")))
         for other in self.seats:
-            # It may be waiting for a receipt from that one, which its reports do not show.
-            is_heard = now_s - other.last_report_s <= self.plan.deadline_s / 2
+            # It may be waiting for a receipt from a silent one, which its reports do not show.
+            lately_s = now_s - self.plan.deadline_s / 2
+            alone_is_heard = record.last_report_s < lately_s <= other.last_report_s
             exchanges = other.phase == "running" and not other.trains and other.busy is None
-            if other.waiting_for_peer or (is_heard and exchanges):
+            if other.waiting_for_peer or (alone_is_heard and exchanges):
                 other.last_progress_s = now_s
             entry = other.entry
             if other.phase == "joining" and entry is not None and entry.donor == record.worker:
