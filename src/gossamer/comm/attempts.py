@@ -20,7 +20,7 @@ from gossamer.training.layout import new_like
 
 
 class _Attempt:
-    """What an attempt has found for the vote.
+    """The findings of an attempt, for the vote.
 
     Attributes:
         is_intact: every message so far was usable, and none of this worker's is known to be lost.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:
-    """What decides a method's messages or bits, besides its settings; by default as simulated.
+    """The rules for a method's messages and bits, beside its settings; by default as simulated.
 
     A new field needs its value in earlier releases, in `gossamer.migrations.tapes`.
 

@@ -137,7 +137,7 @@ class ShardGroup:
 
     @property
     def device(self) -> torch.device:
-        """Where this rank's new tensors are made."""
+        """Return the device of this rank's new tensors."""
         return self._device
 
     @device.setter

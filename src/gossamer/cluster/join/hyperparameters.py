@@ -25,7 +25,7 @@ _RENAMED = ("_milestones", "_schedule_phases", "max_lrs", "min_lrs", "total_size
 
 
 class _Place(NamedTuple):
-    """Where a hyperparameter is kept: a group, or a scheduler's attributes or keywords."""
+    """The place of a hyperparameter: a group, or a scheduler's attributes or keywords."""
 
     holder: dict[str, Any]
     name: str

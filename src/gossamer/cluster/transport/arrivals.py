@@ -47,7 +47,7 @@ class Progress(NamedTuple):
 
 
 class Destination(NamedTuple):
-    """What a process expects of a payload, or of its own part of one.
+    """The memory and checks for a payload, or for a process's own part of one.
 
     Args:
         memory: to fill.
