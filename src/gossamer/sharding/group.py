@@ -341,7 +341,7 @@ class ShardGroup:
         with suppress(*_EXPECTED):
             try:
                 self._run(line)
-            except BaseException as error:
+            except BaseException as error:  # nobody waits for a post: later calls report it
                 name = json.loads(line[1:])[0]
                 failure = (
                     f"rank {self.rank} of this site has failed in {name}: {type(error).__name__}: "

@@ -206,7 +206,7 @@ class Process(Participant):
             self._transport.open_tunnels()
             try:
                 self.summary = summary = await self._run_tasks()
-            except BaseException as error:
+            except BaseException as error:  # the journal records a cancellation too
                 is_cancelled = isinstance(error, asyncio.CancelledError) and not str(error)
                 if is_cancelled or isinstance(error, Interrupted):
                     self._end_journal("stopped")
