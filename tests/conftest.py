@@ -27,6 +27,7 @@ from hypothesis import HealthCheck, settings
 
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import warm_python as warm
+from harnesses.notices import Notices, noticed
 from harnesses.process_marks import ProcessMarks
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
@@ -144,3 +145,10 @@ def warm_python(monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PATH", os.pathsep.join([str(python.parent), os.environ["PATH"]]))
     monkeypatch.setattr(sys, "executable", str(python))
     return python
+
+
+@pytest.fixture
+def notices() -> Iterator[Notices]:
+    """Collect the notices of this process during the test."""
+    with noticed() as found:
+        yield found

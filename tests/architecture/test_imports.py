@@ -35,7 +35,7 @@ PURE = {
 TRAINING_INTERFACE = {
     f"gossamer.training.{name}" for name in ("buffers", "layout", "replica", "settings", "task")
 }
-FOUNDATION = {f"gossamer.{name}" for name in ("errors", "migrations", "settings")} | {
+FOUNDATION = {f"gossamer.{name}" for name in ("errors", "migrations", "notices", "settings")} | {
     f"gossamer.utils.{name}" for name in ("class_loading", "seeding", "units")
 }
 
@@ -55,13 +55,14 @@ MAY_IMPORT = {
     },
     "migrations": PURE
     | {"importlib", "json", "logging", "pathlib", "sys", "types", "safetensors", "torch"}
-    | {"gossamer.errors", "gossamer.migrations"},
+    | {"gossamer.errors", "gossamer.migrations", "gossamer.notices"},
 }
 
 # The layers of a package, lowest first. A part imports only parts of the layers before its own.
 LAYERS = {
     "gossamer": [
         {"errors", "events"},
+        {"notices"},
         {"migrations"},
         {"utils"},
         {"settings", "tracking", "sharding"},

@@ -28,7 +28,7 @@ from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
 from gossamer.settings import explain
 
-PROTOCOL = 7  # raised with each release that changes a message
+PROTOCOL = 8  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
