@@ -51,7 +51,24 @@ LATER_RUNS = {  # since 0.3.0
     "launch-gasloc-by-time": BY_TIME + REAL,
     "launch-js": 'name = "factored_gossip"\njs_threshold = 0.0' + REAL,
 }
-TIMED = ("launch-decoupled", "launch-gasloc-by-time")  # no two such runs end alike
+GOSSIP_INT8 = 'name = "factored_gossip"\nmix1 = "global"\ncodec = "int8"'
+DECOUPLED_INT8 = 'name = "decoupled_diloco"\ncodec = "int8"\ncodec_down = "int8"'
+PACED = '\nplay = true\n[timing]\nstep_time = "200ms"'  # leaves the syncer time to merge
+CODED_RUNS = {  # since 0.4.0
+    "train-gossip-int8": GOSSIP_INT8 + SAVED,
+    "train-decoupled-int8": DECOUPLED_INT8 + SAVED,
+    "train-gasloc-int8": 'name = "gasloc"\ncodec = "int8"' + SAVED,
+    "train-diloco-int8": 'name = "diloco"\ncodec = "int8"' + SAVED,
+    "launch-gossip-int8": GOSSIP_INT8 + REAL,
+    "launch-decoupled-int8": DECOUPLED_INT8 + REAL + PACED,
+}
+OWN_RUNS = {"dc24eb6f": FIRST_RUNS, "b94ab781": {}, "4d306f81": LATER_RUNS}
+# No two such runs end alike.
+TIMED = ("launch-decoupled", "launch-decoupled-int8", "launch-gasloc-by-time")
+TEXTS = {  # a plain text gives token cache 2, and rows give 3
+    "text.txt": "The quick brown fox jumps over the lazy dog. ",
+    "text.jsonl": '{"prompt": "The fox", "completion": " jumps"}\n',
+}
 UNWANTED = shutil.ignore_patterns("certs", "*.log", "log.txt", "*.lock", "*.html", ".owner")
 RUN_ALL = """
 import sys
@@ -59,10 +76,18 @@ from gossamer import cli
 for name in sys.argv[1:]:
     assert cli.run([name.partition("-")[0], f"{name}.toml", "--out", name]) == 0, name
 """
+PREPARE_FOR_A_CENTURY = """
+import sys
+from gossamer import cli
+from gossamer.cluster.net import certs
+certs.VALID_FOR *= 100
+sys.exit(cli.run(["prepare", "--out", "sites", *sys.argv[1:]]))
+"""
 TOKENIZE = """
+import sys
 from gossamer.training.causal_settings import CausalLMSettings
 from gossamer.training.settings import Training
-CausalLMSettings(data="text.txt").build(Training(sequence_length=8)).tokens
+CausalLMSettings(data=sys.argv[1]).build(Training(sequence_length=8)).tokens
 """
 
 
@@ -96,8 +121,7 @@ class Release:
 
     def join(self, rounds: int, out: str) -> list[list[float]]:
         (self.work / out).mkdir()
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            address = f"127.0.0.1:{free.getsockname()[1]}"
+        address = free_address()
         settings = f"--method diloco:inner_steps=2 --workers 1 --rounds {rounds} --listen {address}"
         store = ("--store", f"{out}/coordinator.sqlite")
         coordinator = self.start("-m", "gossamer", "coordinator", *settings.split(), *store)
@@ -106,6 +130,11 @@ class Release:
         )
         coordinator.communicate()
         return weights
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return f"127.0.0.1:{free.getsockname()[1]}"
 
 
 def recipe(rounds: int, more: str) -> str:
@@ -128,12 +157,39 @@ def store_later_formats(release: Release, target: Path) -> None:
     shutil.copy(release.work / "certs/revoked.json", target)
 
 
+def store_rolled_back_runs(release: Release, target: Path) -> None:
+    """Store site file 1, worker checkpoint 4, and rollback list 1 in both of its places."""
+    shutil.copy(HERE / "released_site.py", release.work)
+    address = free_address()
+    settings = f"--method diloco:inner_steps=2 --workers 1 --rounds {ROUNDS}"
+    release.python("-c", PREPARE_FOR_A_CENTURY, *settings.split(), "--coordinator", address)
+    start = ("-m", "gossamer", "start", "--out", "started")
+    coordinator = release.start(*start, "sites/coordinator.json", "--listen", address)
+    program = ("--", "python", "released_site.py")
+    release.python(*start, "sites/site-0.json", "--listen", "127.0.0.1:0", *program)
+    coordinator.communicate()
+    release.python("-c", PREPARE_FOR_A_CENTURY, "--rounds", MORE_ROUNDS)
+    shutil.copytree(release.work / "launch-gossip", release.work / "rollback")
+    for run in ("started", "rollback"):
+        release.python("-m", "gossamer", "rollback", run, "--to", ROUNDS - 1)
+    for name in ("sites", "started", "rollback"):
+        shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+
+
+def store_tokens(release: Release, target: Path, name: str) -> None:
+    """Store one of `TEXTS` and its token cache."""
+    for folder in (release.work, target):
+        (folder / name).write_text(TEXTS[name] * 40)
+    release.python("-c", TOKENIZE, name)
+    shutil.copytree(release.work / "cache", target / "cache", ignore=UNWANTED)
+
+
 def store(release: Release, target: Path) -> None:
     target.mkdir(parents=True)
     (target / "names.txt").write_text(release.python(HERE / "surface.py"))
     expected = {"join": release.join(MORE_ROUNDS, "whole-join")}
     release.join(ROUNDS, "join")
-    own = {"dc24eb6f": FIRST_RUNS, "b94ab781": {}}.get(target.name, LATER_RUNS)
+    own = OWN_RUNS.get(target.name, CODED_RUNS)
     if own is LATER_RUNS:
         store_later_formats(release, target)
     wanted = RUNS | own
@@ -149,11 +205,10 @@ def store(release: Release, target: Path) -> None:
     (target / "expected.json").write_text(json.dumps(expected) + "\n")
     for name in ("join", *wanted):
         shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+    if own is CODED_RUNS:
+        store_rolled_back_runs(release, target)
     if any(release.work.glob("src/**/token_files.py")):
-        for folder in (release.work, target):
-            (folder / "text.txt").write_text("The quick brown fox jumps over the lazy dog. " * 40)
-        release.python("-c", TOKENIZE)
-        shutil.copytree(release.work / "cache", target / "cache", ignore=UNWANTED)
+        store_tokens(release, target, "text.jsonl" if own is CODED_RUNS else "text.txt")
 
 
 if __name__ == "__main__":

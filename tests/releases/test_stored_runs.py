@@ -19,11 +19,13 @@ from safetensors.torch import load_file
 from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.revocations import read_editions
+from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.replay.tapes import read_tapes
+from gossamer.report.followed import stored_history
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 from harnesses.ports import reserve_address
@@ -41,7 +43,12 @@ def expected(release: str, name: str) -> torch.Tensor:
     return torch.tensor(json.loads((STORED / release / "expected.json").read_text())[name])
 
 
-SIMULATIONS = {(run.parent.name, run.name) for run in STORED.glob("*/train-*")}
+def stored(pattern: str) -> list[tuple[str, str]]:
+    """Return the release and the name of each stored run that matches."""
+    return sorted((run.parent.name, run.name) for run in STORED.glob(pattern))
+
+
+SIMULATIONS = set(stored("*/train-*"))
 PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the run; today's do not
 
 
@@ -70,12 +77,54 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("warm_python")
-@each_release
-def test_a_launched_run_goes_on(release: str, tmp_path: Path) -> None:
-    run = copy(release, "launch-gossip", tmp_path)
+@pytest.mark.parametrize(("release", "name"), stored("*/launch-gossip*"))
+def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
+    run = copy(release, name, tmp_path)
     assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
     parameters = load_file(run / "workers.safetensors")["parameters"]
-    torch.testing.assert_close(parameters, expected(release, "launch-gossip"))
+    torch.testing.assert_close(parameters, expected(release, name))
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -> None:
+    run = copy("6e1ad2e7", "launch-decoupled-int8", tmp_path)
+    merges = SyncerCheckpoints(run / "syncer-000").numbers()[-1]
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
+    assert SyncerCheckpoints(run / "syncer-000").numbers()[-1] > merges
+    assert WorkerCheckpoints(run / "worker-000").about(5)["steps_completed"] == 20
+    out = tmp_path / "out"
+    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
+    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
+    torch.testing.assert_close(replayed, ended)
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_goes_on_from_its_rollback(tmp_path: Path) -> None:
+    run = copy("6e1ad2e7", "rollback", tmp_path)
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
+    assert WorkerCheckpoints(run / "worker-000").about(3)["generation"] > 0
+    parameters = load_file(run / "workers.safetensors")["parameters"]
+    torch.testing.assert_close(parameters, expected("6e1ad2e7", "launch-gossip"))
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_site_files_start_a_run_from_its_rollback_with_its_loader(tmp_path: Path) -> None:
+    sites, run = (copy("6e1ad2e7", name, tmp_path) for name in ("sites", "started"))
+    run_id = WorkerCheckpoints(run / "worker-000").offer().run_id
+    (rollback,), _ = newest_record([run / "coordinator.sqlite.rollbacks.json"], run_id)
+    assert (rollback.from_round, rollback.to_round) == (3, 2)
+    address = reserve_address()
+    start = ["gossamer", "start", "--out", run, "--coordinator", address]
+    program = ["--", "python", STORED.parent / "released_site.py"]
+    with subprocess.Popen([*start, sites / "coordinator.json", "--listen", address]) as coordinator:
+        try:
+            site = [*start, sites / "site-0.json", "--listen", "127.0.0.1:0", *program]
+            printed = subprocess.check_output(site, text=True, stderr=subprocess.STDOUT)
+        finally:
+            coordinator.terminate()
+    assert "from batch 4" in printed
+    weights = load_file(run / "worker-000/model/model.safetensors")["weight"]
+    torch.testing.assert_close(weights, expected("6e1ad2e7", "join"))
 
 
 @pytest.mark.usefixtures("warm_python")
@@ -178,15 +227,18 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
+def test_a_store_has_the_history_of_its_run(tmp_path: Path) -> None:
+    history = stored_history(copy("6e1ad2e7", "join", tmp_path) / "coordinator.sqlite")
+    assert history is not None
+    assert [event["round"] for event in history.of("round")] == [1, 2, 3]
+
+
 def test_a_revocation_list_is_read() -> None:
     listed = json.loads((STORED / "4d306f81/revoked.json").read_text())
     assert read_editions(STORED / "4d306f81", listed["authority"]).keys() == {"worker-1"}
 
 
-TAPED = [
-    ("b94ab781", "launch-gossip"),
-    *(("4d306f81", run.name) for run in sorted(STORED.glob("4d306f81/launch-*"))),
-]
+TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6e1ad2e7/launch-*")]
 
 
 @pytest.mark.parametrize(("release", "name"), TAPED)
@@ -205,11 +257,15 @@ def test_a_tape_is_replayed(
     assert "training on cpu (PyTorch finds no GPU)" in printed.err
 
 
-def test_cached_tokens_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cache = copy("b94ab781", "cache", tmp_path)
+@pytest.mark.parametrize("release", [release for release, _ in stored("*/cache")])
+def test_cached_tokens_are_used(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = copy(release, "cache", tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
     (file,) = cache.rglob("tokens.bin")
     before = file.stat().st_mtime_ns
-    settings = CausalLMSettings(data=str(STORED / "b94ab781/text.txt"))
+    (text,) = (STORED / release).glob("text.*")
+    settings = CausalLMSettings(data=str(text))
     assert settings.build(Training(sequence_length=8)).tokens == file.parent
     assert file.stat().st_mtime_ns == before

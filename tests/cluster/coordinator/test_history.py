@@ -34,7 +34,10 @@ from harnesses.coordinators import RECIPE, Worker, running
 from harnesses.programs import make_job, warm_up
 
 RUN = "5" * 32
-RELEASED = sorted((Path(__file__).parents[2] / "releases").glob("stored/*/join/coordinator.sqlite"))
+RELEASED = [  # of version 1
+    Path(__file__).parents[2] / "releases/stored" / release / "join/coordinator.sqlite"
+    for release in ("dc24eb6f", "b94ab781", "4d306f81")
+]
 
 
 def boundary(index: int, loss: float = 1.0, **more: Any) -> dict[str, Any]:
