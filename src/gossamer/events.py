@@ -1,7 +1,8 @@
 """The events of a run and its summary, as listeners and `metrics.jsonl` get them.
 
 An event is a kind and a dict of fields. `round` is the number of completed rounds. Later releases
-add kinds and fields, so a reader should skip those that it does not know.
+add kinds and fields, so a reader should skip those that it does not know. In real runs
+"boundary" and "round" also have the fields of `gossamer.metrics.METRICS` that are known.
 """
 
 from __future__ import annotations
@@ -106,8 +107,7 @@ class Boundary(ProcessTotals):
     goodput: float | None
     digest: str | None
     activity: dict[str, Any] | None
-    learning_rate: NotRequired[float | None]
-    update_norm: NotRequired[float | None]
+    logged: NotRequired[dict[str, float | None]]
     delay_s: NotRequired[float]
 
 
@@ -133,8 +133,7 @@ class Round(TypedDict):
     bytes_sent_total: int
     totals: NotRequired[dict[str, Any]]
     site_time: NotRequired[dict[str, float]]
-    learning_rate: NotRequired[float | None]
-    update_norm: NotRequired[float | None]
+    logged: NotRequired[dict[str, float | None]]
 
 
 class Activity(TypedDict):

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from gossamer.errors import ConfigError
+from gossamer.metrics import flattened
 from gossamer.utils.shell import needs_extra
 
 TrackerName = Literal["tensorboard", "wandb", "trackio"]
@@ -160,7 +161,7 @@ class Tracking:
         if kind in _KINDS and "round" in fields:
             values = {
                 key: float(value)
-                for key, value in fields.items()
+                for key, value in flattened(fields).items()
                 if isinstance(value, int | float) and key not in ("round", "schema_version")
             }
             if self._is_closed:

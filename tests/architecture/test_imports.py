@@ -62,7 +62,7 @@ MAY_IMPORT = {
 LAYERS = {
     "gossamer": [
         {"errors", "events"},
-        {"notices"},
+        {"notices", "metrics"},
         {"migrations"},
         {"utils"},
         {"settings", "tracking", "sharding"},

@@ -23,8 +23,8 @@ from pydantic import (
     field_validator,
 )
 
-from gossamer.membership.history_fields import SENT
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
+from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
 from gossamer.settings import explain
 

@@ -76,6 +76,7 @@ MOVED = {
     "fingerprint": "utils.fingerprint",
     "measure.blocks": "training.blocks",
     "measure.probes": "training.probes",
+    "membership.history_fields": "membership.sent_events",
     "members.activity": "runtime.progress",
     "members.context": "runtime.context",
     "members.course": "runtime.interfaces",

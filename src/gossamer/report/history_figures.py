@@ -8,28 +8,23 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from gossamer.metrics import METRICS, logged_names
 from gossamer.report.figures import Plot, figure_over_rounds
 from gossamer.report.history import RunHistory
 from gossamer.report.plots import INK, Columns, Look, looks
 from gossamer.report.records import Event
+from gossamer.utils.shell import printable
 
 if TYPE_CHECKING:
     from bokeh.models import ColumnDataSource
     from bokeh.plotting import figure as Figure
 
 _HELD_OUT = "Held-out loss"
-_FIGURES = {  # title: the kind of event, and its field
-    "Training loss": ("boundary", "loss"),
+_OF_RUN = {  # title: the kind of event, and its field
     _HELD_OUT: ("measure", "eval_loss"),
-    "Update norm (L2)": ("boundary", "update_norm"),
-    "Learning rate": ("boundary", "learning_rate"),
-    "Tokens (or samples) per second": ("boundary", "tokens_per_s"),
-    "Waits in each round (s)": ("boundary", "blocked_s"),
-    "Goodput so far": ("boundary", "goodput"),
     "Disagreement of the replicas' weights (squared L2)": ("disagreement", "l2"),
     "Disagreement of the replicas' predictions (JS)": ("disagreement", "js"),
 }
-_FROM_ZERO = ("learning_rate", "tokens_per_s", "blocked_s", "goodput")
 _LOGARITHMIC_FROM = 30.0  # highest over lowest value: a spike would flatten the rest
 _MARKS = {
     "lost": ("site lost", Look("#d4566a", (4, 3))),
@@ -52,19 +47,37 @@ def history_plots(history: RunHistory, name: str) -> dict[str, Plot]:
             rounds = [max(0, event.get("to_round", event.get("round") or 0)) for event in events]
             marks[label] = {"round": rounds, "text": [history.line(event) for event in events]}
     series = sorted(history.series.items(), key=lambda item: item[0][1] or 0)
+    sites = {f"worker {worker}": rows for (kind, worker), rows in series if kind == "boundary"}
     plots = {}
-    for title, (kind, key) in _FIGURES.items():
-        curves = {
-            "all sites" if worker is None else f"worker {worker}": [
-                event for event in events if event.get(key) is not None
-            ]
-            for (own_kind, worker), events in series
-            if own_kind == kind
-        }
-        if any(curves.values()):
-            is_own = title == _HELD_OUT and any(event["replica"] for event in curves["all sites"])
+    for title, (kind, key) in _OF_RUN.items():
+        rows = [row for row in history.series.get((kind, None), ()) if row.get(key) is not None]
+        if rows:
+            is_own = title == _HELD_OUT and any(row["replica"] for row in rows)
             shown = f"{title} of the sites' own replicas" if is_own else title
-            plots[shown] = _plot(f"{name}-{key}", shown, key, curves, marks)
+            plots[shown] = _plot(f"{name}-{key}", shown, key, {"all sites": rows}, marks)
+    return site_plots(sites, name, marks) | plots
+
+
+def site_plots(
+    sites: Mapping[str, Sequence[Event]], name: str, marks: Mapping[str, Columns]
+) -> dict[str, Plot]:
+    """Return a plot of each metric and logged value in the sites' rounds, by title."""
+    plots = {}
+
+    def add(title: str, key: str, rounds: Mapping[str, Sequence[Event]]) -> None:
+        curves = {site: [r for r in rounds[site] if r.get(key) is not None] for site in rounds}
+        if any(curves.values()):
+            plots[title] = _plot(f"{name}-{key}", title, key, curves, marks)
+
+    for key, metric in METRICS.items():
+        add(f"{metric.title} ({metric.unit})" if metric.unit else metric.title, key, sites)
+    for index, logged in enumerate(logged_names(row for rows in sites.values() for row in rows)):
+        key = f"logged-{index}"  # a user's name is text, and never an identifier on the page
+        rounds = {
+            site: [{**row, key: row.get("logged", {}).get(logged)} for row in rows]
+            for site, rows in sites.items()
+        }
+        add(f"{printable(logged)} (logged)", key, rounds)
     return plots
 
 
@@ -74,8 +87,8 @@ def _columns(name: str, events: Sequence[Event], key: str) -> dict[str, Columns]
     def column(events: Sequence[Event], field: str) -> Any:
         return np.array([event[field] for event in events], dtype=np.float64)
 
-    kept = [event for event in events if not event["is_abandoned"]]
-    steps = [pair for pair in pairwise([*events[:1], *events]) if pair[1]["is_abandoned"]]
+    kept = [event for event in events if not event.get("is_abandoned")]
+    steps = [pair for pair in pairwise([*events[:1], *events]) if pair[1].get("is_abandoned")]
     starts = [early if early["round"] < late["round"] else late for early, late in steps]
     ends = [late for _, late in steps]
     columns: dict[str, Columns] = {
@@ -102,7 +115,8 @@ def _plot(
     for label, events in curves.items():
         columns |= _columns(label, events, key)
     values = [event[key] for events in curves.values() for event in events]
-    is_logarithmic = key not in _FROM_ZERO and 0 < _LOGARITHMIC_FROM * min(values) < max(values)
+    from_zero = key in METRICS and METRICS[key].is_linear
+    is_logarithmic = not from_zero and 0 < _LOGARITHMIC_FROM * min(values) < max(values)
     has_dots = len(values) <= _DOTS_MAX * len(curves)
     legend = dict(zip(curves, looks(), strict=False))
     legend |= {label: look for label, look in _MARKS.values() if label in marks}
@@ -113,7 +127,7 @@ def _plot(
 
         plot = figure_over_rounds(is_logarithmic=is_logarithmic)
         plot.xaxis.formatter.update(use_scientific=False)
-        if key in _FROM_ZERO:
+        if from_zero:
             plot.y_range.update(start=0)
         lines: list[Any] = []
         spans: list[Any] = []

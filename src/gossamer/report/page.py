@@ -24,7 +24,7 @@ from gossamer.report.figures import (
     timeline_plot,
 )
 from gossamer.report.history import RunHistory
-from gossamer.report.history_figures import history_plots
+from gossamer.report.history_figures import history_plots, site_plots
 from gossamer.report.pair_rates import rate_table
 from gossamer.report.plots import Look, looks_of
 from gossamer.report.records import (
@@ -66,8 +66,14 @@ class Page:
     histories: Sequence[RunHistory] = ()
 
     @cached_property
-    def _histories(self) -> list[tuple[RunHistory, dict[str, Plot]]]:
-        return [(h, history_plots(h, f"history-{i}")) for i, h in enumerate(self.histories)]
+    def _histories(self) -> list[tuple[RunHistory | Record, dict[str, Plot]]]:
+        """Return the sites' curves of each run: from its history, or without any from journals."""
+        if self.histories:
+            return [(h, history_plots(h, f"history-{i}")) for i, h in enumerate(self.histories)]
+        return [
+            (run, site_plots({f"worker {w}": run.sites[w] for w in run.sites}, f"sites-{i}", {}))
+            for i, run in enumerate(self.records)
+        ]
 
     @cached_property
     def _looks(self) -> dict[str, Look]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gossamer.metrics import flattened
 from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ def rounds_of(events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     for event in events:
         if event["kind"] in ("round", "measure"):
             fields = {k: v for k, v in event.items() if k not in ("kind", "schema_version")}
-            rows.setdefault(event["round"], {}).update(fields)
+            rows.setdefault(event["round"], {}).update(flattened(fields))
     return [rows[index] for index in sorted(rows)]
 
 

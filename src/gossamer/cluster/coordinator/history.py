@@ -26,6 +26,7 @@ from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, EventBatch, HistoryPage
+from gossamer.metrics import METRICS
 from gossamer.utils.files import to_json
 from gossamer.utils.thinning import thinned
 
@@ -34,10 +35,8 @@ Row = dict[str, Any]
 INCIDENTS = ("lost", *TRAINING_INCIDENTS)
 _NOBODY = -1  # the worker of the run's own events, in the tables
 _SUMMED = ("samples", "bytes_sent")
-_FOLDED = ("worker", "round", "loss", "utilization", "goodput", "loss_sum", "count", "replica")
-# The figures whose highest (1) or lowest (-1) values survive thinning.
+# The figures whose highest (1) or lowest (-1) values survive thinning; for sites see `METRICS`.
 _PEAKS = {
-    "boundary": (("loss", 1), ("update_norm", 1), ("blocked_s", 1), ("tokens_per_s", -1)),
     "round": (("train_loss", 1), ("train_loss", -1)),
     "measure": (("eval_loss", 1), ("eval_loss", -1)),
     "disagreement": (("l2", 1), ("js", 1)),
@@ -78,7 +77,7 @@ class History:
     # -------------------------------------------------------------------------------------- reading
 
     def latest(self) -> dict[int, Row]:
-        """Return each site's newest round, with the fields in `membership.history_fields`."""
+        """Return each site's newest round, with the fields in `membership.sent_events`."""
         return {worker: row for (kind, worker), row in self._newest.items() if kind == "boundary"}
 
     def latest_held_out(self) -> Row | None:
@@ -254,10 +253,7 @@ class History:
         if kind == "measure":  # stragglers' shares come out of order
             found.sort(key=lambda cells: _position(json.loads(cells[2])))
         rows = [json.loads(document) for _, _, document in found]
-        peaks = [
-            [math.inf if row.get(key) is None else sign * row[key] for row in rows]
-            for key, sign in _PEAKS.get(kind, ())
-        ]
+        peaks = _peaks(kind, rows)
         kept = set(thinned([round_index for _, round_index, _ in found], peaks, self._num_spans))
         hidden = [cells[:1] for place, cells in enumerate(found) if place not in kept]
         db.executemany("UPDATE history SET shown = 0 WHERE id = ?", hidden)
@@ -272,11 +268,20 @@ def is_abandoned(row: Mapping[str, Any], rollback: Mapping[str, Any] | None) -> 
     return bool(row["generation"] < rollback["generation"] and row["round"] > rollback["to_round"])
 
 
+def _peaks(kind: str, rows: Sequence[Row]) -> list[list[float]]:
+    """Return the curves of a series whose highest points survive thinning."""
+    of_sites = [(name, metric.peak) for name, metric in METRICS.items() if metric.peak]
+    return [
+        [math.inf if row.get(key) is None else sign * row[key] for row in rows]
+        for key, sign in (of_sites if kind == "boundary" else _PEAKS.get(kind, ()))
+    ]
+
+
 def _folded(sites: Sequence[Row]) -> Row:
     """Return the "round" or "measure" for the sites' events of one round."""
     fold = RunFold(len(sites))
     for site in sorted(sites, key=lambda site: site["at_s"]):
-        fields = {key: value for key, value in site.items() if key in _FOLDED}
+        fields = {key: value for key, value in site.items() if key not in _SUMMED}
         fold.add(site["kind"], fields, time_s=site["at_s"])
     (row,) = fold.events()
     row["at_s"] = row.pop("time_s")

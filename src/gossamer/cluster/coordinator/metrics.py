@@ -10,23 +10,14 @@ from statistics import median
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from gossamer.cluster.coordinator.history import INCIDENTS, History
+from gossamer.cluster.coordinator.history import INCIDENTS, History, Row
 from gossamer.cluster.net.certs import peer_name
 from gossamer.measure.loss_trend import loss_trend
 from gossamer.membership.eviction import cut_from
 from gossamer.membership.state_machine import Membership
+from gossamer.metrics import METRICS
 
 _ROUNDS_READ, _ROUNDS_TIMED = 1000, 10
-# The metric and its help, by field of a site's newest round.
-_OF_ROUND = {
-    "round": ("site_rounds_completed", "Rounds that the site has completed."),
-    "loss": ("site_loss", "Mean training loss of the site's newest round."),
-    "tokens_per_s": ("site_tokens_per_second", "Throughput of the site's newest round."),
-    "learning_rate": ("site_learning_rate", "Inner learning rate in the site's newest round."),
-    "update_norm": ("site_update_norm", "L2 norm of the site's newest update."),
-    "goodput": ("site_goodput_ratio", "The site's goodput so far."),
-    "blocked_s": ("site_wait_seconds", "Wait for peers in the site's newest round."),
-}
 
 
 def run_metrics(
@@ -86,8 +77,7 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
     yield _gauges("site_lost", "1 while a site is dead, evicted or cut off.", lost)
     present = {r.worker for r in records if r.phase != "lost"}
     latest = {name(worker): row for worker, row in history.latest().items() if worker in present}
-    for field, (metric, text) in _OF_ROUND.items():
-        yield _gauges(metric, text, {site: row.get(field) for site, row in latest.items()})
+    yield from _of_newest_rounds(latest)
     rejected = [row for row in history.incidents() if row["kind"] == "update_rejected"]
     ages = {name(row["worker"]): time.time() - row["at_s"] for row in rejected}
     yield _gauges("site_rejection_age_seconds", "Time since its last rejected update.", ages)
@@ -96,6 +86,21 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
         if kind in INCIDENTS:
             counter.add_metric([kind, name(worker)], count)
     yield counter
+
+
+def _of_newest_rounds(latest: Mapping[str, Row]) -> Iterator[Metric]:
+    rounds = {site: row["round"] for site, row in latest.items()}
+    yield _gauges("site_rounds_completed", "Rounds that the site has completed.", rounds)
+    for name, metric in METRICS.items():
+        values = {site: row.get(name) for site, row in latest.items()}
+        yield _gauges(f"site_{metric.gauge or name}", f"{metric.title}. {metric.help}", values)
+    text = "Mean of a value of run.log or ctx.record in the site's newest round."
+    logged = GaugeMetricFamily("gossamer_site_logged", text, labels=["name", "site"])
+    for site, row in latest.items():
+        for name, value in row.get("logged", {}).items():
+            if value is not None:
+                logged.add_metric([name, site], value)
+    yield logged
 
 
 def _gauge(name: str, text: str, value: float | None) -> Metric:

@@ -12,12 +12,13 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gossamer.membership.history_fields import SENT
 from gossamer.membership.protocol import EVENTS_SENT, MAX_MESSAGE_BYTES, PEERS_SHOWN, SentEvent
+from gossamer.membership.sent_events import SENT
+from gossamer.metrics import site_metrics
 from gossamer.utils.files import to_json
 
 EVENTS_KEPT = 10_000  # while the coordinator is away; then the oldest go
-_COPIED = ("round", "loss", "learning_rate", "update_norm", "goodput", "utilization")
+
 _log = logging.getLogger(__name__)
 
 
@@ -59,7 +60,8 @@ class Outbox:
         self._totals = {key: fields[key] for key in self._totals}
         round_s = activity["training_s"] + activity["hidden_s"] + activity["blocked_s"]
         return {
-            **{key: fields.get(key) for key in _COPIED},
+            "round": fields["round"],
+            **site_metrics(fields),
             **activity,
             **added,
             "sent_to": activity["sent_to"][:PEERS_SHOWN],

@@ -6,17 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.metrics import flattened, site_metrics
 from gossamer.tracking import Tracking
-
-_OF_SITES = ("loss", "tokens_per_s", "learning_rate", "update_norm", "goodput", "blocked_s")
-_OF_ROUNDS = (
-    "train_loss",
-    "workers",
-    "utilization",
-    "goodput",
-    "samples_total",
-    "bytes_sent_total",
-)
 
 
 class TrackerFeed:
@@ -36,10 +27,11 @@ class TrackerFeed:
             return
         match row["kind"]:
             case "boundary":
-                self._log(row["round"], {f"{k}/worker-{row['worker']}": row[k] for k in _OF_SITES})
+                own = flattened(site_metrics(row))
+                self._log(row["round"], {f"{k}/worker-{row['worker']}": own[k] for k in own})
             case "round":
                 self._log_evaluations(before=row["round"])
-                self._log(row["round"], {key: row[key] for key in _OF_ROUNDS})
+                self._log(row["round"], {k: row[k] for k in row if k not in ("at_s", "generation")})
             case "measure":
                 self._evaluations[row["round"]] = row["eval_loss"]
             case "disagreement":
@@ -55,6 +47,6 @@ class TrackerFeed:
         for index in sorted(index for index in self._evaluations if index < before):
             self._log(index, {"eval_loss": self._evaluations.pop(index)})
 
-    def _log(self, round_index: int, values: Mapping[str, float | None]) -> None:
+    def _log(self, round_index: int, values: Mapping[str, Any]) -> None:
         for tracker in self._trackers:
             tracker("round", {"round": round_index, **values})

@@ -69,6 +69,7 @@ from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.evaluation import held_out_event
+from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
@@ -78,6 +79,7 @@ from gossamer.membership.spec import Moments
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.migrations.defaults import with_former_defaults
+from gossamer.notices import notify
 from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils import grpc_environment
@@ -342,6 +344,7 @@ class Run:
     _credentials: Credentials | None  # set when the worker index is reserved
     _settings: RunSettings  # of the run at that time
     _has_asked_to_end = False
+    _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
 
@@ -579,6 +582,24 @@ class Run:
         self._raise_failure()
         self._has_reported_end = True
         return False
+
+    def log(self, values: Mapping[str, Tensor | float]) -> None:
+        """Add values to the run's curves, as in `run.log({"grad_norm": norm})`, before `step`.
+
+        A curve has each round's mean. A site may use 64 names, of up to 64 bytes each, and only its
+        rank 0 counts. Raises `ConfigError` before `with`, and for anything but numbers by name.
+        """
+        numbers = checked_values(values)
+        if not (self._is_inside or self._has_left):
+            raise ConfigError("run.log is for a run under way, inside `with gm.join(...)`")
+        if self._process is None:
+            return
+        if self.over and not self._has_logged_late:
+            self._has_logged_late = True
+            text = "run.log: values after the last `run.step` are in no round, and get no curve"
+            notify("metric_too_late", text, severity="info")
+        for name, number in numbers.items():
+            self._process.logged.add(name, number)
 
     def end_early(self, reason: str = "early stopping") -> None:
         """End the run for all workers, successfully, after the current round.

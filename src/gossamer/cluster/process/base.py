@@ -27,6 +27,7 @@ from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.keeping import Keeper
+from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
@@ -123,6 +124,7 @@ class Process(Participant):
         if self._is_large:
             self._arithmetic.submit(use_share_of_cores)
         self.progress = ProcessProgress()
+        self.logged = LoggedValues()
         self._copier = Copier(self._device, self.progress.run)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
@@ -802,6 +804,7 @@ class Process(Participant):
             training=job.training,
             in_thread=self._compute_in_thread if self._is_large else None,
             endpoint_copies=True,
+            recorded=lambda _, name, value: self.logged.add(name, value),
         )
         ctx.rules = Rules(
             answers_between_steps=self._trainer.has_costly_copies,

@@ -611,6 +611,7 @@ class WorkerProcess(Process, Worker):
             "learning_rate": float(self._replica.learning_rate),
             "activity": ctx.round_activity,
             "update_norm": self._judge.round_norm,
+            "logged": self.logged.take(),
             **progress.totals(),
         }
         self._report_boundary(fields)

@@ -9,18 +9,17 @@ Rounds that the run does again, after a rollback or a resume from an earlier che
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from operator import itemgetter
 from typing import Any
 
 from gossamer.cluster.storage.totals import RunTotals
 from gossamer.events import ENDINGS
+from gossamer.metrics import over_sites, site_metrics
 
 Event = dict[str, Any]
 Fields = Mapping[str, Any]
-
-_SERIES = ("loss", "tokens_per_s", "learning_rate", "update_norm", "goodput", "utilization")
 
 
 class RunFold:
@@ -123,7 +122,7 @@ class RunFold:
     def _boundary(self, worker: int, fields: Fields, time_s: float, generation: int) -> None:
         index = fields["round"]
         activity = fields.get("activity")
-        row = {name: fields.get(name) for name in _SERIES}
+        row = site_metrics(fields)
         # A process also passes a boundary before its first round.
         is_given = self._joined_at.pop(worker, None) == index
         has_trained = not is_given and (row["loss"] is not None or activity is not None)
@@ -201,8 +200,7 @@ class RunFold:
     def sites(self) -> dict[int, list[Event]]:
         """Return each worker's rows, by rising round.
 
-        A row has `worker`, `round`, `time_s` and `generation`, and `loss`, `tokens_per_s`,
-        `learning_rate`, `update_norm`, `goodput`, `utilization` and `blocked_s`, which may be None.
+        A row has `worker`, `round`, `time_s` and `generation`, and the fields of `site_metrics`.
         """
         found: dict[int, list[Event]] = {}
         for index in sorted(self._rows):
@@ -294,15 +292,6 @@ def _take_after(table: dict[int, dict[Any, Event]], rounds: int, worker: int | N
 
 def _means(rows: Sequence[Event]) -> Event:
     """Return the figures of a round from its sites' rows."""
-    losses = [row["loss"] for row in rows if row["loss"] is not None]
-    return {
-        "train_loss": _mean(losses),
-        "workers": len(losses) or len(rows),
-        "utilization": _mean(row["utilization"] for row in rows) or 0.0,
-        "goodput": _mean(row["goodput"] for row in rows),
-    }
-
-
-def _mean(values: Iterable[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if known else None
+    workers = sum(row["loss"] is not None for row in rows) or len(rows)
+    required = {"train_loss": None, "workers": workers, "utilization": 0.0, "goodput": None}
+    return required | over_sites(rows)

@@ -14,7 +14,6 @@ from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.utils.metrics_file import MetricsFile
 
 _HAS_STATE = ("joined", "boundary", "back", "merged", "end")
-_OF_BOUNDARY = ("goodput", "learning_rate", "update_norm")
 
 
 class Journal:
@@ -101,7 +100,7 @@ class Journal:
             about = {"worker": self._about["worker"], "round": index, "time_s": time_s}
             self._write("activity", about | activity, delay_s)
         for event in fold.complete([0], time_s):
-            self._write("round", event | {key: fields.get(key) for key in _OF_BOUNDARY}, delay_s)
+            self._write("round", event, delay_s)
 
     def _write(self, kind: str, fields: dict[str, Any], delay_s: float = 0.0) -> None:
         carried = {

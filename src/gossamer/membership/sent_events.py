@@ -5,9 +5,12 @@ A value that is not finite travels as None. `gossamer.events` describes the kind
 
 from __future__ import annotations
 
-from typing import Annotated
+import sys
+from typing import Annotated, Self
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue
+from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
+
+from gossamer.metrics import METRICS, NAMES_MAX, is_name
 
 _Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 _Amount = Annotated[float, Field(ge=0, lt=1e30)]
@@ -20,20 +23,26 @@ class _AtRound(BaseModel):
 
 
 class _SiteRound(_AtRound):
-    """One round of one site. Only `goodput` and `utilization` are of all its rounds so far."""
+    """One round of one site, which also has the fields of `METRICS`."""
 
-    loss: float | None = None
-    tokens_per_s: _Amount | None = None
-    learning_rate: float | None = None
-    update_norm: float | None = None
-    goodput: float | None = None
-    utilization: _Amount = 0.0
+    logged: dict[str, float | None] = Field(default_factory=dict, max_length=NAMES_MAX)
     training_s: _Amount = 0.0
     hidden_s: _Amount = 0.0
     blocked_s: _Amount = 0.0
     sent_to: list[_Count] = Field(default_factory=list)
     samples: _Amount = 0
     bytes_sent: _Amount = 0
+
+    @model_validator(mode="after")
+    def _check_metrics(self) -> Self:
+        for name in METRICS:
+            value = getattr(self, name, None)
+            is_number = isinstance(value, int | float) and abs(value) <= sys.float_info.max
+            if value is not None and not is_number:
+                raise ValueError(f"{name} must be a finite number")
+        if not all(map(is_name, self.logged)):
+            raise ValueError("the names of logged values must be short and printable")
+        return self
 
 
 class _HeldOut(_AtRound):

@@ -1,0 +1,88 @@
+"""The values that a method (`ctx.record`) and a program (`run.log`) log within a round."""
+
+from __future__ import annotations
+
+import math
+import reprlib
+import threading
+from collections.abc import Mapping
+from numbers import Real
+from typing import Any
+
+from gossamer.errors import ConfigError
+from gossamer.metrics import NAME_BYTES_MAX, NAMES_MAX, is_name
+from gossamer.notices import notify
+
+_NAME_RULE = f"printable text of 1 to {NAME_BYTES_MAX} bytes"
+
+
+class LoggedValues:
+    """The mean of each name's finite values since the last boundary; any thread may add to it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._sums: dict[str, tuple[float, int]] = {}  # with the count
+        self._names = set[str]()  # of all rounds
+        self._not_finite = set[str]()
+        self._has_dropped = False
+
+    def add(self, name: str, value: float) -> None:
+        """Add a value. One that cannot be kept causes a notice, as it is no reason to end a run."""
+        with self._lock:
+            if len(self._names) < NAMES_MAX and is_name(name):
+                self._names.add(name)
+            if name in self._names:
+                total, count = self._sums.setdefault(name, (0.0, 0))
+                if math.isfinite(value):
+                    self._sums[name] = total + float(value), count + 1
+                    return
+        if name in self._names and name not in self._not_finite:
+            self._not_finite.add(name)
+            text = f"the metric {name!r} was {value}; its curve leaves out what is not finite"
+            notify("metric_not_finite", text)
+        elif name not in self._names and not self._has_dropped:
+            self._has_dropped = True
+            notify(
+                "metric_dropped",
+                f"the metric {reprlib.repr(name)} gets no curve, nor do further ones like it: use "
+                f"at most {NAMES_MAX} names, each {_NAME_RULE}",
+            )
+
+    def take(self) -> dict[str, float | None]:
+        """Return the round's means, None without a finite value, and begin the next round."""
+        with self._lock:
+            sums, self._sums = self._sums, {}
+        return {name: total / count if count else None for name, (total, count) in sums.items()}
+
+
+def checked_values(values: object) -> dict[str, float]:
+    """Return the argument of `run.log` as plain numbers. Raises `ConfigError`."""
+    if not isinstance(values, Mapping):
+        raise ConfigError(
+            f'run.log: got {reprlib.repr(values)}; pass numbers by name, as in {{"grad_norm": 1.5}}'
+        )
+    for name in values:
+        if not is_name(name):
+            raise ConfigError(f"run.log: got the name {reprlib.repr(name)}; use {_NAME_RULE}")
+    return {name: _number(name, value) for name, value in values.items()}
+
+
+def _number(name: str, value: Any) -> float:
+    # Gathering a DTensor here would hang a program that logs on one rank only.
+    if not all(placement.is_replicate() for placement in getattr(value, "placements", ())):
+        raise ConfigError(
+            f"run.log: {name!r} is a DTensor of which this rank has only a part; call its "
+            f"`full_tensor()` on all ranks, and pass that"
+        )
+    if hasattr(value, "shape") and hasattr(value, "item"):
+        if math.prod(value.shape) != 1:
+            raise ConfigError(
+                f"run.log: {name!r} has the shape {tuple(value.shape)}; pass one number, such as "
+                f"its mean"
+            )
+        value = value.item()
+    if not isinstance(value, Real):
+        raise ConfigError(
+            f"run.log: {name!r} is {reprlib.repr(value)}; pass a number, or a tensor with one"
+        )
+    return float(value)

@@ -1,0 +1,134 @@
+"""The table of metrics, which drives journals, the history, pages, trackers and Prometheus.
+
+A new metric is an entry of `METRICS`, and a field of that name in the worker's "boundary" event
+(`cluster.process.worker`). Values of `ctx.record` and `run.log` need no entry: events carry them in
+the mapping `logged`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from gossamer import events
+
+NAMES_MAX = 64  # logged by one process; with the next limit, a round fits into one sent event
+NAME_BYTES_MAX = 64
+
+
+def mean(values: Sequence[float]) -> float:
+    """Return the mean, also of values that are not finite."""
+    return sum(values) / len(values)
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A figure of one site in one round.
+
+    Args:
+        title: the heading of its curves.
+        unit: shown after the title.
+        is_linear: drawn from zero, and never on a logarithmic axis.
+        reduction: makes the run's value of the sites' values.
+        peak: its highest (1) or lowest (-1) values survive when a long curve is thinned.
+        gauge: its name in Prometheus after "gossamer_site_", if not the name in `METRICS`.
+        of_run: the name of the run's value, if not the name in `METRICS`.
+    """
+
+    title: str
+    help: str
+    unit: str = ""
+    reduction: Callable[[Sequence[float]], float] = mean
+    is_linear: bool = False
+    peak: int = 0
+    gauge: str = ""
+    of_run: str = ""
+
+
+METRICS = {
+    "loss": Metric("Training loss", "Mean over the round's steps.", peak=1, of_run="train_loss"),
+    "update_norm": Metric("Update norm (L2)", "Size of the site's own change.", peak=1),
+    "learning_rate": Metric(
+        "Learning rate", "Of the last step and the first parameter group.", is_linear=True
+    ),
+    "tokens_per_s": Metric(
+        "Throughput",
+        "Including waits.",
+        unit="tokens or samples per second",
+        reduction=sum,
+        is_linear=True,
+        peak=-1,
+        gauge="tokens_per_second",
+    ),
+    "blocked_s": Metric(
+        "Waits in each round",
+        "Time without training.",
+        "s",
+        is_linear=True,
+        peak=1,
+        gauge="wait_seconds",
+    ),
+    "goodput": Metric(
+        "Goodput so far",
+        "Share of the time whose work reaches the model.",
+        is_linear=True,
+        gauge="goodput_ratio",
+    ),
+    "utilization": Metric(
+        "Utilisation so far",
+        "Share of the time spent training.",
+        is_linear=True,
+        gauge="utilization_ratio",
+    ),
+}
+
+AGES = {"exchange": "merge or mix", "checkpoint": "checkpoint", "upload": "upload"}
+"""What a process does again and again, by name; it reports the time since each was last done."""
+
+# The other columns of a table of rounds, and the keys that trackers keep for themselves.
+_TAKEN = frozenset(("run", "seed", "step", "time", "timestamp", "project", "metrics")).union(
+    *(fields.__annotations__ for fields in (events.Carried, events.Round, events.Measurement))
+)
+
+
+def is_name(name: object) -> bool:
+    """Return whether a value may be logged under this name."""
+    return isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX
+
+
+def site_metrics(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the metrics among the fields of a site's round, None if unknown, and any `logged`."""
+    logged = {"logged": fields["logged"]} if fields.get("logged") else {}
+    return {name: fields.get(name) for name in METRICS} | logged
+
+
+def over_sites(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the run's values of the metrics that any site has in a round."""
+    found: dict[str, Any] = {
+        metric.of_run or name: metric.reduction(values)
+        for name, metric in METRICS.items()
+        if (values := _known(rows, name))
+    }
+    for name in logged_names(rows):
+        values = _known((row.get("logged", {}) for row in rows), name)
+        found.setdefault("logged", {})[name] = mean(values) if values else None
+    return found
+
+
+def _known(rows: Iterable[Mapping[str, Any]], name: str) -> list[float]:
+    return [row[name] for row in rows if row.get(name) is not None]
+
+
+def logged_names(rows: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the names that were logged in any of these events."""
+    return sorted({name for row in rows for name in row.get("logged", ())})
+
+
+def flattened(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an event with its logged values as fields; a name that is taken gets "logged/"."""
+    found = dict(fields)
+    for name, value in found.pop("logged", {}).items():
+        is_taken = name in found or name in METRICS or name in _TAKEN
+        found[f"logged/{name}" if is_taken else name] = value
+    return found
