@@ -76,7 +76,7 @@ def write_journals(folder: Path, rounds: int, sites: int) -> None:
     noise = random.Random(0)
     about = {"method": "diloco", "workers": sites, "seed": 0, "world": "cluster", "settings": {}}
     journals = [
-        Journal(worker_folder(folder, site), {**about, "worker": site, "run_id": "a"}, sys.exit)
+        Journal(worker_folder(folder, site), {**about, "worker": site, "run_id": "a"})
         for site in range(sites)
     ]
     activity = {"training_s": ROUND_S, "hidden_s": 0.0, "blocked_s": 0.0, "sent_to": []}

@@ -25,6 +25,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, settings
 
+from gossamer.notices import StderrHandler
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import warm_python as warm
 from harnesses.notices import Notices, noticed
@@ -58,6 +59,8 @@ def _is_of_this_test(record: logging.LogRecord) -> bool:
 
 
 logging.getLogger("asyncio").addFilter(_is_of_this_test)
+# With pytest's handlers, `logging` looks set up, and notices would not be printed as for a user.
+logging.getLogger("gossamer.notices").addHandler(StderrHandler())
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -19,6 +19,7 @@ from gossamer.torchtitan.__main__ import main
 from gossamer.torchtitan.data import SiteData
 from gossamer.torchtitan.releases import TESTED, installed_release
 from gossamer.torchtitan.trainer import check_config
+from harnesses.notices import noticed
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital")  # torchdata's use of torch
 
@@ -69,7 +70,7 @@ def test_a_stored_position_holds_after_a_restart_and_a_rollback(files: int | Non
 def test_a_position_in_another_shard_is_dropped_with_a_warning() -> None:
     before, after = data_of(None, 1), data_of(None, 1, ranks=3)
     next(before)
-    with pytest.warns(UserWarning, match="4 shards.* 6"):
+    with noticed("data_shards_changed", match="4 shards.* 6"):
         after.load_state_dict(before.state_dict())
     assert next(after) == ROWS[24]
 

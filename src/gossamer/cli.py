@@ -58,6 +58,7 @@ from gossamer.commands.help import (
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.experiments.pool import share_cores
+from gossamer.notices import Channel
 from gossamer.utils.debug_log import start_debug_log
 from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.urls import scrubbed
@@ -177,7 +178,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         start_debug_log()
         given = arguments if arguments is None else list(arguments)
-        code = parser()(args=given, prog_name=gossamer_command(), standalone_mode=False)
+        with Channel().entered():  # keeps early notices for the command's worker or coordinator
+            code = parser()(args=given, prog_name=gossamer_command(), standalone_mode=False)
         sys.stdout.flush()
     except (BrokenPipeError, SystemExit) as error:
         if isinstance(error, SystemExit) and not error.code:

@@ -330,6 +330,9 @@ class Notice(TypedDict):
     """A line for people: a warning, a wait, why the result is spoilt, the memory or the device."""
 
     message: str
+    code: NotRequired[str]
+    severity: NotRequired[str]
+    repeats: NotRequired[int]
     is_advice: NotRequired[bool]
     is_bottleneck: NotRequired[bool]
 
@@ -404,6 +407,7 @@ KINDS: dict[str, type] = {
     "rates": Rates,
     "checkpoint": Checkpoint,
     "warning": Notice,
+    "note": Notice,
     "waiting": Notice,
     "spoilt": Notice,
     "memory": Notice,
@@ -428,6 +432,9 @@ INCIDENTS = (
     "ended_early",
 )
 """The kinds that change the course of the training."""
+
+NOTICES = ("warning", "note")
+"""The kinds of `gossamer.notices`: problems, and notices that need no action."""
 
 ENDINGS = ("end", "stopped", "failed")
 """The kinds with which a journal ends, unless its process was killed."""

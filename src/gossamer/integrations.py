@@ -44,6 +44,7 @@ from gossamer.cluster.join.trainer_hooks import (
     validation_loss,
 )
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.notices import notify
 from gossamer.utils.shell import needs_extra
 
 try:
@@ -531,9 +532,9 @@ def _shuffle_anew(loader: Any, steps_completed: int) -> None:
     if hasattr(sampler, "initial_seed"):  # of accelerate, which adds the epoch to it
         sampler.initial_seed += steps_completed
     elif isinstance(getattr(loader, "dataset", None), IterableDataset):
-        warnings.warn(
+        notify(
+            "data_begins_anew",
             f"this worker resumes at step {steps_completed}, and its stream of data begins anew: "
             f"if it has trained before, it does so on the same data again. Keep its position "
             f'with `gm.join(..., state={{"data": stream}})`',
-            stacklevel=2,
         )

@@ -1,17 +1,208 @@
-"""Notices: the one way to tell the user about a run."""
+"""Notices: the one way to tell the user about a run.
+
+`notify` logs a notice at once, and hands it to the `Channel` of the worker, syncer or coordinator
+for which the calling code runs. From there it reaches the journal and the run's history.
+`warnings.warn` is only for a misuse of the API, as scripts switch Python's warnings off.
+"""
 
 from __future__ import annotations
 
+import functools
 import logging
-from typing import Literal
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, Literal, NamedTuple
+
+from gossamer.printing import printable
 
 Severity = Literal["info", "warning", "error"]
-LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+Notify = Callable[[str, str], None]  # takes a code and a text
+
+QUIET_S = 60.0  # for so long after a problem was shown, its repeats are only counted
+TEXTS_SHOWN = 20  # of one code in that time; further texts count as repeats
+FLUSH_EVERY_S = 10.0
+CODE_MAX, TEXT_MAX = 64, 1000  # characters that the coordinator takes
+NOTICES_KEPT = 200  # for a receiver that comes later
+_LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 _log = logging.getLogger(__name__)
-_log.setLevel(logging.INFO)
+_current: ContextVar[Channel | None] = ContextVar("notices", default=None)
+_connected: list[Channel] = []
+
+
+class Notice(NamedTuple):
+    """A notice, or with `repeats` the newest of so many that were not shown."""
+
+    code: str
+    text: str
+    severity: Severity = "warning"
+    repeats: int = 0
+
+    def shortened(self) -> Notice:
+        """Return the notice within the limits of the coordinator's messages."""
+        text = printable(self.text.partition("\nTraceback")[0])  # a site's code stays there
+        cut = text if len(text) <= TEXT_MAX else text[: TEXT_MAX - 3] + "..."
+        return self._replace(code=self.code[:CODE_MAX], text=cut)
+
+    def event(self) -> tuple[str, dict[str, Any]]:
+        """Return the kind and the fields of this notice as an event."""
+        fields: dict[str, Any] = {"message": self.text, "code": self.code}
+        fields["severity"] = self.severity
+        if self.repeats:
+            fields["repeats"] = self.repeats
+        if self.code == "advice":
+            fields["is_bottleneck"] = True
+        return "note" if self.severity == "info" else "warning", fields
 
 
 def notify(code: str, text: str, *, severity: Severity = "warning") -> None:
-    """Tell the user something, from any thread; `code` names the kind of notice in snake_case."""
-    _log.log(LEVELS[severity], "%s", text, extra={"notice_code": code})
+    """Tell the user something, from any thread.
+
+    Args:
+        code: the kind of notice in snake_case, without values: problems are counted by it.
+        severity: "info" needs no action; with "error" work or results are being lost.
+    """
+    if (channel := current_channel()) is None:
+        log_notice(Notice(code, text, severity))
+    else:
+        channel.notify(code, text, severity=severity)
+
+
+notify_once = functools.cache(notify)
+"""`notify` for code that runs again and again, such as the check of a setting."""
+
+
+def current_channel() -> Channel | None:
+    """Return the calling code's channel; for a thread without one, the process's only one."""
+    if (own := _current.get()) is not None and not own.is_closed:
+        return own
+    connected = list(_connected)
+    return connected[0] if len(connected) == 1 else None
+
+
+class Channel:
+    """The notices of one worker, syncer, coordinator or command; a process may hold several.
+
+    Args:
+        inherits: begin with the calling code's notices so far, such as those on its recipe.
+    """
+
+    def __init__(self, *, inherits: bool = False) -> None:
+        earlier = _current.get() if inherits else None
+        self._kept: deque[Notice] = deque(earlier._kept if earlier else (), NOTICES_KEPT)
+        self._lock = threading.RLock()  # a signal's handler may notify too
+        self._shown: dict[str, dict[str, float]] = {}  # the time, by code and text
+        self._repeats: dict[str, Notice] = {}  # by code, since `flush`
+        self._receiver: Callable[[Notice], object] | None = None
+        self._flushed_s = time.monotonic()
+        self.is_closed = False
+        self.listener: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
+        """Gets a "warning" event for each problem that is shown."""
+
+    def enter(self) -> None:
+        """Take the notices of this thread or task from now on, and of the tasks that it starts."""
+        _current.set(self)
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Take the notices of a block, and of the tasks that it starts."""
+        earlier = _current.get()
+        self.enter()
+        try:
+            yield
+        finally:
+            _current.set(earlier)
+
+    def close(self) -> None:
+        """Release the threads that have entered."""
+        self.is_closed = True
+        self._kept.clear()
+        self.listener = lambda kind, fields: None
+
+    @contextmanager
+    def connected(self, receiver: Callable[[Notice], object]) -> Iterator[None]:
+        """Pass the notices so far to `receiver`, and then each new one in its own thread."""
+        with self._lock:
+            self._receiver, kept = receiver, list(self._kept)
+            self._kept.clear()
+        _connected.append(self)
+        try:
+            for notice in kept:
+                receiver(notice)
+            yield
+        finally:
+            _connected.remove(self)
+            self._receiver = None
+
+    def notify(self, code: str, text: str, *, severity: Severity = "warning") -> None:
+        """Log a notice and pass it on, or count it as a repeat."""
+        notice = Notice(code, text, severity)
+        with self._lock:
+            if severity != "info" and self._is_repeat(notice):
+                repeats = self._repeats.get(code, notice).repeats + 1
+                self._repeats[code] = notice._replace(repeats=repeats)
+                return
+            if (receiver := self._receiver) is None:
+                self._kept.append(notice)
+        log_notice(notice)
+        if receiver is not None:
+            receiver(notice)
+        if severity != "info":
+            self.listener(*notice.event())
+
+    def flush_if_due(self) -> None:
+        """Call `flush`, unless that was done a few seconds ago."""
+        if time.monotonic() - self._flushed_s >= FLUSH_EVERY_S:
+            self._flushed_s = time.monotonic()
+            self.flush()
+
+    def flush(self) -> None:
+        """Pass the counted repeats to the receiver, if there is one."""
+        with self._lock:
+            if (receiver := self._receiver) is None:
+                return
+            repeats, self._repeats = self._repeats, {}
+        for notice in repeats.values():
+            receiver(notice)
+
+    def _is_repeat(self, notice: Notice) -> bool:
+        now_s = time.monotonic()
+        earlier = self._shown.get(notice.code, {})
+        shown = {text: at_s for text, at_s in earlier.items() if now_s - at_s < QUIET_S}
+        if notice.text in shown or len(shown) >= TEXTS_SHOWN:
+            return True
+        self._shown[notice.code] = shown | {notice.text: now_s}
+        return False
+
+
+def channel_initializer() -> Callable[[], object]:
+    """Return the function by which a new thread enters the calling code's channel."""
+    return functools.partial(_current.set, _current.get())
+
+
+class StderrHandler(logging.Handler):
+    """Prints the notices of a program that has not set up `logging`."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # There may be no stderr, and the end of `| tee log` must not end a run.
+        with suppress(AttributeError, OSError, ValueError):
+            sys.stderr.write(f"{getattr(record, 'notice_label', '')}{record.getMessage()}\n")
+
+
+_STDERR = StderrHandler()
+
+
+def log_notice(notice: Notice) -> None:
+    """Only log a notice: for what reaches the journal as an event of its own kind."""
+    level = _LEVELS[notice.severity]
+    if _log.isEnabledFor(max(level, logging.WARNING)):  # the default level must hide no wait
+        label = "" if notice.severity == "info" else f"{notice.severity}: "
+        extra = {"notice_code": notice.code, "notice_label": label}
+        text = printable(notice.text, keep="\n\t")
+        record = _log.makeRecord(_log.name, level, __file__, 0, text, (), None, extra=extra)
+        (_log if _log.hasHandlers() else _STDERR).handle(record)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,13 +24,12 @@ from gossamer.measure.sensitivity import (
     propose_subset,
     rank_blocks,
 )
+from gossamer.notices import notify
 from gossamer.runtime.identity.description import program_tensors_in
 from gossamer.training.blocks import blocks_of
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import ParameterLayout, part_of
 from gossamer.training.probes import POSITIONS_MAX, log_probabilities
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -110,7 +108,7 @@ def _checkpoints_in(folder: Path) -> list[Path]:
     """Return the workers' files of one round; not their final models, which are all the same."""
     selection = select_models(folder, result=None)
     for line in selection.left_out_lines():
-        _log.warning("%s", line)
+        notify("worker_left_out", line)
     if len(selection.paths) < 2:
         raise ConfigError(
             f"{folder} has one worker's checkpoint of round {selection.rounds}, and two or more "

@@ -6,18 +6,19 @@ without it.
 
 from __future__ import annotations
 
-import logging
 import os
 import queue
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
 from gossamer.errors import ConfigError
 from gossamer.metrics import flattened
+from gossamer.notices import notify
 from gossamer.utils.shell import needs_extra
 
 TrackerName = Literal["tensorboard", "wandb", "trackio"]
@@ -26,7 +27,6 @@ _Queue = queue.SimpleQueue[tuple[int, dict[str, float]] | None]  # rounds with v
 _KINDS = ("round", "measure", "boundary")  # events with measurements
 _PROJECT = "gossamer"
 _PATIENCE_S = 10.0  # for a tracker that still sends when the run is over
-_log = logging.getLogger(__name__)
 
 
 class Tracker(ABC):
@@ -119,7 +119,6 @@ class Tracking:
         name: the run's name in the tracker.
         folder: where the tracker writes its files.
         settings: the run's settings, which the tracker shows.
-        warn: is called once if the tracker fails.
 
     Raises `ConfigError` for an unknown tracker, and where its package is not installed.
     """
@@ -131,12 +130,10 @@ class Tracking:
         name: str = "gossamer",
         folder: Path | str = ".",
         settings: Mapping[str, Any] | None = None,
-        warn: Callable[[str], None] = _log.warning,
     ) -> None:
         if tracker not in _TRACKERS:
             raise ConfigError(f"tracker {tracker!r}: one of tensorboard, wandb, trackio expected")
         self._tracker = tracker
-        self._warn = warn
         self._about = name, Path(folder), settings or {}
         self._begin()
 
@@ -146,7 +143,7 @@ class Tracking:
         self._events: _Queue = queue.SimpleQueue()
         begun: queue.SimpleQueue[ConfigError | None] = queue.SimpleQueue()
         self._thread = threading.Thread(
-            target=self._follow, args=(self._events, begun), daemon=True
+            target=copy_context().run, args=(self._follow, self._events, begun), daemon=True
         )
         self._thread.start()
         try:
@@ -187,4 +184,7 @@ class Tracking:
             begun.put(error)
         except Exception as error:  # noqa: BLE001 - no reason to stop training
             begun.put(None)
-            self._warn(f"{self._tracker} has failed, and the run continues without it: {error}")
+            notify(
+                "tracker_failed",
+                f"{self._tracker} has failed, and the run continues without it: {error}",
+            )

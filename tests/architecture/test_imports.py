@@ -61,7 +61,7 @@ MAY_IMPORT = {
 # The layers of a package, lowest first. A part imports only parts of the layers before its own.
 LAYERS = {
     "gossamer": [
-        {"errors", "events"},
+        {"errors", "events", "printing"},
         {"notices", "metrics"},
         {"migrations"},
         {"utils"},

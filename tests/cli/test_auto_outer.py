@@ -19,13 +19,14 @@ from gossamer.errors import ConfigError
 from gossamer.launch import program_session
 from gossamer.launch.program_recipe import of_user_loops
 from gossamer.measure.overshoot import overshoot_warning
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from harnesses.command_line import Outcome
 from harnesses.joining import coordinator, own_worker
+from harnesses.notices import noticed
 
 AUTO = gm.DiLoCo(inner_steps=2, outer="auto")
 RECIPE = """
@@ -42,7 +43,7 @@ def simulate(method: gm.Method, rounds: int, **more: Any) -> gm.SimulationResult
 
 @pytest.fixture
 def recipe(folder: Path) -> Path:
-    tell.cache_clear()
+    notify_once.cache_clear()
     (folder / "auto.toml").write_text(RECIPE)
     return folder / "auto.toml"
 
@@ -117,9 +118,8 @@ def test_a_loop_is_warned_if_a_new_store_changes_its_values(tmp_path: Path) -> N
             own_worker(address, AUTO, lambda: rounds, worker=0, folder=tmp_path / "run")
 
     train(gm.DiLoCo(inner_steps=2, outer_momentum=0.25), 1)
-    with pytest.warns(UserWarning) as warned:
+    with noticed("outer_changed", "outer_momentum = 0.25"):
         train(gm.DiLoCo(inner_steps=2, outer_momentum=0.5), 2)
-    assert any("outer_momentum = 0.25" in str(each.message) for each in warned)
 
 
 def test_a_loop_with_another_method_is_told_its_name(tmp_path: Path) -> None:

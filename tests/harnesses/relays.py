@@ -46,7 +46,6 @@ class Sites:
     editions: dict[str, int] = field(default_factory=dict)
     ends: list[GrpcTransport] = field(default_factory=list)
     addresses: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
     relay: RelayService = field(init=False)
     _server: aio.Server = field(init=False)
 
@@ -95,7 +94,6 @@ class Sites:
             credentials=settings.credentials,
             limits=Limits(keepalive=self.keepalive_s),
             tunnels=settings,
-            warn=self.warnings.append,
         )
         self.stack.push_async_callback(end.close, 0.0)
         address = await end.start()

@@ -41,6 +41,7 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.runtime.identity.description import check_model
 from harnesses.joining import PATIENCE_S
+from harnesses.notices import noticed
 from harnesses.optimizers import Lookahead
 
 METHOD = gm.LocalSGD(inner_steps=2)
@@ -136,7 +137,9 @@ def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
     for parameter in (model.weight, [model.weight, model.bias][dist.get_rank()]):
         optimizer.state.clear()
         optimizer.state[parameter]["part"] = torch.full((2,), 1.0 + dist.get_rank())
-        with pytest.warns(UserWarning, match="SGD has another state on each process of this site"):
+        with noticed(
+            "optimizer_state_not_kept", match="SGD has another state on each process of this site"
+        ):
             assert UserOptimizer(optimizer, site=site).state_tensors() == {}
     site.close()
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from gossamer.cluster.storage.remote import Home, UrlCopy
 
 
-def copy_of(folder: Path, url: str, told: list[str]) -> UrlCopy:
-    return UrlCopy(Home(folder, url), stem="round-", warn=told.append)
+def copy_of(folder: Path, url: str) -> UrlCopy:
+    return UrlCopy(Home(folder, url), stem="round-")
 
 
 def copy_now(copy: UrlCopy) -> None:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DataParallel, GASLoC, LocalSGD, Method, SlowMo
-from gossamer.migrations.notices import tell
 from gossamer.mixing.topologies import mixing_graph, parse_topology
+from gossamer.notices import notify_once
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.network.links import Network
@@ -176,7 +176,7 @@ def test_weights_with_which_workers_never_agree_get_a_warning(
 ) -> None:
     """W = I - Lambda with weights of 1 swaps pairs, and diverges on a ring."""
     kind, settings_ = given_
-    tell.cache_clear()
+    notify_once.cache_clear()
     run(kind(inner_steps=1, **settings_), rounds=1)
     assert not caplog.messages
     run(kind(inner_steps=1, weights="laplacian", **settings_), rounds=1)

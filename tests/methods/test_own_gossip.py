@@ -23,6 +23,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from harnesses.joining import PATIENCE_S, coordinator, own_worker
 from harnesses.listeners import Warnings
+from harnesses.notices import noticed
 from harnesses.written_commands import ROOT
 
 SEED = 3
@@ -208,13 +209,13 @@ def test_a_process_names_the_likely_cause_too(tmp_path: Path) -> None:
     with (
         coordinator(tmp_path, method, workers=2, rounds=2, linger_s=0.1) as address,
         ThreadPoolExecutor(2) as threads,
-        pytest.warns(UserWarning) as warned,
+        noticed() as warned,
     ):
         loops = [threads.submit(own_worker, address, method, lambda: 9, worker=w) for w in range(2)]
         for loop in loops:
             loop.result(PATIENCE_S)
     advice = "Unless a machine or link has failed, probably the workers of Mine disagree"
-    assert sum(advice in str(warning.message) for warning in warned) == 1
+    assert sum(advice in text for text in warned.texts("method_partners")) == 1
 
 
 def test_a_codec_that_single_messages_bypass_is_warned_of() -> None:

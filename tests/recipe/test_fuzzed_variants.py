@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from gossamer.errors import ConfigError
 from gossamer.experiments.tuning import TunedRange
 from gossamer.methods import METHODS, PRESETS, find_method
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.recipe.loading import (
     build_recipe,
     dump_recipe,
@@ -55,7 +55,7 @@ VALUES = st.recursive(
 def _forget_notices() -> Iterator[None]:
     """Let later tests see the notices that a process logs only once."""
     yield
-    tell.cache_clear()
+    notify_once.cache_clear()
 
 
 @st.composite

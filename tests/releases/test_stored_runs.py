@@ -28,6 +28,7 @@ from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
+from harnesses.notices import Notices
 from harnesses.ports import reserve_address
 
 STORED = Path(__file__).parent / "stored"
@@ -189,13 +190,14 @@ def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
     torch.testing.assert_close(weights, expected(release, "join"))
 
 
-def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(tmp_path: Path) -> None:
+def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(
+    notices: Notices, tmp_path: Path
+) -> None:
     root = copy("dc24eb6f", "launch-gossip", tmp_path) / "worker-000"
     file = root / "round-000003/worker.safetensors"
     file.write_bytes(file.read_bytes()[:-1])
-    told: list[str] = []
-    assert WorkerCheckpoints(root, warn=told.append).numbers() == (1, 2)
-    assert len(told) == 1 and f"{file} is damaged" in told[0]
+    assert WorkerCheckpoints(root).numbers() == (1, 2)
+    assert len(notices.problems) == 1 and f"{file} is damaged" in notices.problems[0]
 
 
 @pytest.mark.usefixtures("warm_python")

@@ -20,6 +20,7 @@ from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.tape import Tape
 from gossamer.errors import UnknownVersion
 from gossamer.tasks.toy import TinyMLP
+from harnesses.notices import Notices
 
 RECIPE = """
 [task]
@@ -111,15 +112,15 @@ def test_a_launched_run_is_not_resumed(
     assert content(run) == before
 
 
-def test_a_worker_adds_nothing_to_its_tape_or_metrics(tmp_path: Path) -> None:
+def test_a_worker_adds_nothing_to_its_tape_or_metrics(notices: Notices, tmp_path: Path) -> None:
     (tmp_path / "tape.jsonl").write_text('{"process": {"version": 99}}\nno newline')
     (tmp_path / "metrics.jsonl").write_text('{"schema_version": 99}\nno newline')
-    before, told = content(tmp_path), list[str]()
+    before = content(tmp_path)
 
     async def take_part() -> None:
-        with Tape(tmp_path / "tape.jsonl", {}, told.append).part({}):
-            Journal(tmp_path, {"worker": 0}, told.append).on_event("joined", {"round": 0})
+        with Tape(tmp_path / "tape.jsonl", {}).part({}):
+            Journal(tmp_path, {"worker": 0}).on_event("joined", {"round": 0})
 
     asyncio.run(take_part())
-    assert ["has schema 99" in line for line in told] == [True, True]
+    assert ["has schema 99" in line for line in notices.problems] == [True, True]
     assert content(tmp_path) == before

@@ -42,9 +42,6 @@ class Taped:
     _deaths: Counter[int] = field(default_factory=Counter)
     _tapes: dict[int, Tape] = field(default_factory=dict)
 
-    def _fail(self, warning: str) -> None:
-        raise AssertionError(warning)
-
     def process_id(self, place: int) -> bytes:
         """Return what tells a place's process from those before it."""
         return bytes([self._deaths[place]])
@@ -64,7 +61,7 @@ class Taped:
                 "workers": ctx.num_workers, "syncers": len(ctx.syncers), "rounds": ctx.num_rounds,
                 "machine": MACHINE, "configuration": self.configuration,
             }  # fmt: skip
-            self._tapes[place] = Tape(self.path(place), process, self._fail)
+            self._tapes[place] = Tape(self.path(place), process)
         ctx.recorder = self._tapes[place]
         with self._tapes[place].part(
             {"beside": ctx.computes_in_thread, **asdict(ctx.rules), **about}

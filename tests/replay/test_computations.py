@@ -60,7 +60,7 @@ def test_events_wait_for_a_computation_only_if_there_can_be_a_replay(
     ends: list[tuple[str, int]] = []
 
     async def main() -> None:
-        tape = Tape(tmp_path / TAPE, {}, pytest.fail, is_replayable=is_replayable)
+        tape = Tape(tmp_path / TAPE, {}, is_replayable=is_replayable)
 
         async def compute() -> None:
             try:

@@ -92,7 +92,7 @@ def test_a_rollback_abandons_rounds_even_if_they_are_reported_after_it(syncers: 
 def test_rounds_that_a_journal_has_twice_count_once(tmp_path: Path) -> None:
     lives = [(0, None), (1, 3.0), (2, 80.0), (3, 90.0)], [(1, None), (2, 2.0)]
     for generation, life in enumerate(lives):
-        journal = Journal(tmp_path / "worker-000", {**ABOUT, "worker": 0}, pytest.fail)
+        journal = Journal(tmp_path / "worker-000", {**ABOUT, "worker": 0})
         journal.generation = generation
         for done, (index, loss) in enumerate(life):
             journal.on_event("boundary", told(index, loss, samples=10 * done))
@@ -111,7 +111,7 @@ def test_a_report_reads_some_rounds_of_long_journals_and_has_the_same_figures(
     monkeypatch.setattr(long_journals, "ROUNDS_MAX", 1000)
     for generation, life in enumerate([range(1502), range(1301, 3000)]):  # killed, and gone back
         journals = [
-            Journal(tmp_path / f"worker-00{worker}", {**ABOUT, "worker": worker}, pytest.fail)
+            Journal(tmp_path / f"worker-00{worker}", {**ABOUT, "worker": worker})
             for worker in range(2)
         ]
         for done, index in enumerate(life):

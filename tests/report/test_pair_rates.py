@@ -117,7 +117,7 @@ def test_the_report_joins_the_folders_of_workers_and_syncers(
     about = {"method": "m", "workers": 2, "seed": 0, "world": "cluster", "run_id": "ab" * 16}
     for index, path in enumerate(["direct", "relayed"]):
         own = {**about, "worker": index, "settings": {}}
-        journal = Journal(tmp_path / f"worker-00{index}", own, pytest.fail)
+        journal = Journal(tmp_path / f"worker-00{index}", own)
         journal.on_event("joined", {"round": 0})
         journal.on_event("rates", event(f"worker {index}", "p", {"syncer 0": (80, 2, path)}))
     rates = event("syncer 0", "p", {"worker 0": (7, 1, "direct")})

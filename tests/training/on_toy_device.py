@@ -714,7 +714,6 @@ def test_a_model_on_several_devices_keeps_its_state_on_the_host() -> None:
         gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on="device")
 
 
-@pytest.mark.filterwarnings("ignore:resuming run")
 @pytest.mark.parametrize("name", ["factored_gossip", "local_mixvr", "async_diloco"])
 def test_a_loop_with_its_state_on_the_device_ends_and_resumes(name: str, tmp_path: Path) -> None:
     """Predictions, closures, buffers, checkpoints and the final model, as on the CPU."""

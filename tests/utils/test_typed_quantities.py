@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, parse_gpus
 from gossamer.plan.links import changed, network_of
 from gossamer.plan.question import PlannedSite
@@ -38,9 +38,9 @@ seeded = settings(derandomize=True, max_examples=100, deadline=None, database=No
 
 @pytest.fixture(autouse=True)
 def _nothing_told_yet() -> Iterator[None]:
-    tell.cache_clear()
+    notify_once.cache_clear()
     yield
-    tell.cache_clear()
+    notify_once.cache_clear()
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import signature
@@ -20,6 +19,7 @@ from gossamer.cluster.storage.selection import select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of
+from gossamer.notices import notify
 from gossamer.sharding import ShardedTensor, gathered
 from gossamer.tasks.models.portable import make_portable
 from gossamer.training.engine import Engine
@@ -37,7 +37,6 @@ VECTORS = ("parameters", "buffers", "counters")
 _ALL = slice(None)
 _FILES = 16  # of a site's model; rank 0 holds the weights of one at a time
 _FILE_BYTES_MIN, _FILE_BYTES_MAX = 16 << 20, 2 << 30
-_log = logging.getLogger(__name__)
 
 
 @runtime_checkable
@@ -114,7 +113,7 @@ def export_averaged(run: Path, job: Job, out: Path) -> Path:
     write_averaged(list(selection.paths.values()), job.on_host().build_evaluator(), out)
     if selection.left_out or not selection.is_final:
         lines = [selection.used_line(), *selection.left_out_lines()]
-        _log.warning("%s has the model of %s", out, "; ".join(lines))
+        notify("exported_model", f"{out} has the model of {'; '.join(lines)}", severity="info")
     return out
 
 

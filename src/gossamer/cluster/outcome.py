@@ -8,17 +8,16 @@ for a while.
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import sys
 from pathlib import Path
 from typing import Literal, NamedTuple, cast, get_args
 
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
 Ending = Literal["finished", "late", "spoilt", "stopped", "refused"]
-_log = logging.getLogger(__name__)
 
 
 class Outcome(NamedTuple):
@@ -41,7 +40,10 @@ def report_outcome(ending: Ending, message: str = "") -> None:
         with Path(os.environ[OUTCOME_VARIABLE]).open("ab") as file:
             file.write(f"{ending} {' '.join(message.split())}\n".encode(errors="replace"))
     except OSError as error:
-        _log.warning("cannot tell `gossamer start` that this process has %s: %s", ending, error)
+        notify(
+            "outcome_not_written",
+            f"cannot tell `gossamer start` that this process has {ending}: {error}",
+        )
 
 
 def read_outcome(path: Path) -> Outcome | None:

@@ -7,7 +7,6 @@ with what it knows. It keeps no state, so it can be killed and started again at 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
@@ -21,8 +20,7 @@ from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService, relay_conn
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.membership.protocol import Roster
 from gossamer.membership.spec import NEWCOMERS_MAX
-
-_log = logging.getLogger(__name__)
+from gossamer.notices import notify
 
 
 async def serve_relay(
@@ -85,5 +83,5 @@ async def serve_relay(
                     raise
             relay.shut_out_revoked()
             for message in notes.due(credentials.ends):
-                _log.warning("%s", message)
+                notify("certificate_expires", message)
             await asyncio.sleep(min(0.5, keepalive_s / 4))

@@ -27,8 +27,8 @@ from gossamer.codec.base import as_bytes, from_bytes
 from gossamer.codec.blocks import BlockCodec
 from gossamer.comm.checks import Digest, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.migrations.notices import tell
 from gossamer.mixing.merge import mean_of, weighted_average
+from gossamer.notices import notify_once
 from gossamer.sharding import gathered
 from gossamer.training.layout import blocks_of, has_blocks, new_like
 from gossamer.utils.tensors import as_one_call
@@ -78,13 +78,21 @@ AS_IS = Coding()
 
 def start_of(codec: str, *agreed: Tensor) -> Tensor | None:
     """Return copies of vectors that all members hold, for `Coding.since`; None without a codec."""
-    tell("start_of and Coding(since=...) are now gossamer.comm.common.CommonVectors")
+    notify_once(
+        "old_name",
+        "start_of and Coding(since=...) are now gossamer.comm.common.CommonVectors",
+        severity="info",
+    )
     return None if codec == PLAIN else torch.cat(agreed)
 
 
 def own_coding(coding: Coding) -> Coding:
     """Return the coding that a method has passed itself, with a notice that it need not."""
-    tell("coding= is no longer needed: averages and mixes apply the method's `codec` themselves")
+    notify_once(
+        "old_name",
+        "coding= is no longer needed: averages and mixes apply the method's `codec` themselves",
+        severity="info",
+    )
     return coding
 
 

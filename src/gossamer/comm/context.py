@@ -406,7 +406,10 @@ class Context(Outlet, Protocol):
         """Publish `state`: for checkpoints, donors and measurements. `rounds` calls it."""
 
     def warn_once(self, topic: str, message: str) -> None:
-        """Warn the user, unless this worker has already warned of `topic`."""
+        """Warn the user, unless this worker has already warned of `topic`.
+
+        The words of the topic are the notice's code: "slow peer 3" gives `slow_peer`.
+        """
 
     def record(self, name: str, value: float) -> None:
         """Record a metric of this worker in this round.

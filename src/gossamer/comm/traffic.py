@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,5 +43,7 @@ def traffic_of(traffic: Traffic, *, exact: bool) -> Traffic:
     """Return the class of traffic that a call asks for: `exact` is the former name of `CONTROL`."""
     if not exact:
         return traffic
-    tell("exact=True is now traffic=gossamer.comm.traffic.CONTROL")
+    notify_once(
+        "old_name", "exact=True is now traffic=gossamer.comm.traffic.CONTROL", severity="info"
+    )
     return CONTROL

@@ -480,7 +480,7 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
     except TooLate as error:
         if not tied:
             raise
-        emit_to_launcher("warning", {"message": str(error)})  # which has the others' results
+        process.notices.notify("too_late", str(error))  # the launcher has the others' results
         return
     except (Interrupted, RunFailed) as error:
         if process.summary is not None:  # spoilt, and written all the same
@@ -557,6 +557,8 @@ def emit_to_launcher(kind: str, fields: dict[str, Any]) -> None:
 
 def print_event(kind: str, fields: dict[str, Any], *, name: Callable[[int], str]) -> None:
     """Write an event as one line to stderr, with the time; `name` as in `event_line`."""
+    if kind == "warning":
+        return  # it was logged as a notice
     with contextlib.suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
         print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
 
@@ -564,7 +566,8 @@ def print_event(kind: str, fields: dict[str, Any], *, name: Callable[[int], str]
 def log_with_times() -> None:
     """Begin logged lines with the time, as events do: a run may take weeks."""
     handler = logging.StreamHandler()
-    handler.setFormatter(PrintableFormatter("%(asctime)s %(message)s", LOG_TIME))
+    layout = "%(asctime)s %(notice_label)s%(message)s"
+    handler.setFormatter(PrintableFormatter(layout, LOG_TIME, defaults={"notice_label": ""}))
     logging.basicConfig(handlers=[handler])
 
 

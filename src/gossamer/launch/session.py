@@ -40,7 +40,6 @@ SHOWN_EVENTS = (
     "lost",
     "busy",
     "waiting",
-    "warning",
     "rollback",
 )  # the coordinator's
 
@@ -117,6 +116,7 @@ class Session(ABC):
         self._coordinator = Coordinator(
             self._settings, credentials=credentials, listener=self._on_coordinator_event
         )
+        self._coordinator.notices.enter()  # the launcher's problems are the run's too
         try:
             address = reachable(await self._coordinator.start())
             if self._settings.note:
@@ -129,7 +129,7 @@ class Session(ABC):
                 name=self._name,
             )
             with signals_call(self._stop.set):
-                async with serving_metrics(self._coordinator, metrics, self._stop, self._view.say):
+                async with serving_metrics(self._coordinator, metrics, self._stop):
                     await self._supervise()
             await self._coordinator.stop_serving(0.2)
             if self._is_stopped and len(self._finished) < len(self._workers):

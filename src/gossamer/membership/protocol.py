@@ -620,6 +620,7 @@ class Status(Message):
     workers: tuple[WorkerStatus, ...]
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history
+    problems: tuple[Event, ...] = ()  # the newest warning of each process and code, with "count"
     held_out: HeldOutLoss | None = None  # the newest
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()

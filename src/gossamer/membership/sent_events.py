@@ -11,6 +11,7 @@ from typing import Annotated, Self
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
 
 from gossamer.metrics import METRICS, NAMES_MAX, is_name
+from gossamer.notices import CODE_MAX, TEXT_MAX, Severity
 
 _Count = Annotated[int, Field(ge=0, lt=1 << 53)]
 _Amount = Annotated[float, Field(ge=0, lt=1e30)]
@@ -73,6 +74,15 @@ class _Change(_AtRound):
     changes: dict[str, Annotated[list[JsonValue], Field(min_length=2, max_length=2)]]
 
 
+class _Notice(BaseModel):
+    model_config = ConfigDict(strict=True)
+
+    code: Annotated[str, Field(max_length=CODE_MAX)]
+    severity: Severity
+    message: Annotated[str, Field(max_length=TEXT_MAX)]
+    repeats: _Count = 0
+
+
 SENT: dict[str, type[BaseModel]] = {
     "boundary": _SiteRound,
     "held_out": _HeldOut,
@@ -82,4 +92,6 @@ SENT: dict[str, type[BaseModel]] = {
     "diverged": _WithReason,
     "ended_early": _WithReason,
     "settings_changed": _Change,
+    "warning": _Notice,
+    "note": _Notice,
 }

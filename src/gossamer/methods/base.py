@@ -20,7 +20,7 @@ from gossamer.comm.manifest import Writing
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.settings import Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -188,7 +188,11 @@ class Method(Settings):
 
     def new_residual(self, replica: Replica, parts: int = 1) -> Tensor | None:
         """Return the start of `MethodState.residual`, [parts P]; None without error feedback."""
-        tell("new_residual is no longer needed: averages keep their errors in state.residuals")
+        notify_once(
+            "old_name",
+            "new_residual is no longer needed: averages keep their errors in state.residuals",
+            severity="info",
+        )
         if self.codec == PLAIN or self.encoding(MethodState()).residuals is None:
             return None
         return replica.parameters.new_zeros(parts * replica.parameters.numel())

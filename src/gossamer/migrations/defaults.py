@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar, cast
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 M = TypeVar("M")
 
@@ -35,5 +35,7 @@ def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
     former = former_defaults_in(stored).items()
     kept = {name: value for name, value in former if getattr(method, name, value) is None}
     for name, value in kept.items():
-        tell(f"the run keeps {name} = {value}, with which it began")
+        notify_once(
+            "setting_kept", f"the run keeps {name} = {value}, with which it began", severity="info"
+        )
     return cast(M, cast(Any, method).model_copy(update=kept)) if kept else method

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 
 def report_files(
@@ -15,11 +15,17 @@ def report_files(
     if out is not None and not out.suffix:
         folder = out
         out = out / "report.html"
-        tell(f"--out now names the page itself: --out {out}")
+        notify_once("old_name", f"--out now names the page itself: --out {out}", severity="info")
     if plots:
-        tell("--plots is now --out FILE.html with --png FILE.png")
+        notify_once(
+            "old_name", "--plots is now --out FILE.html with --png FILE.png", severity="info"
+        )
         return out or folder / "report.html", png or folder / "loss_over_time.png"
     if plots is False:
-        tell("--no-plots: no page is written; pictures now need --png, --svg or --pdf")
+        notify_once(
+            "old_name",
+            "--no-plots: no page is written; pictures now need --png, --svg or --pdf",
+            severity="info",
+        )
         return None, png
     return out, png

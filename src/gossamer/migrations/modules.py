@@ -9,7 +9,7 @@ from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 _PREFIX = "gossamer."
 _DISSOLVED = "gossamer.members"  # a package of which all modules have moved
@@ -159,6 +159,7 @@ MOVED = {
     "training.text": "tasks.text",
     "training.token_files": "tasks.data.token_files",
     "training.tokenizer": "tasks.data.tokenizer",
+    "migrations.notices": "notices",
     "units": "utils.units",
     "worlds": "recipe.runtime_support",
 }
@@ -183,7 +184,7 @@ class _Alias(Loader):
     def exec_module(self, module: ModuleType) -> None:
         now = _PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)]
         sys.modules[module.__name__] = importlib.import_module(now)
-        tell(f"{module.__name__} is now {now}")
+        notify_once("old_name", f"{module.__name__} is now {now}", severity="info")
 
 
 def keep_old_paths() -> None:

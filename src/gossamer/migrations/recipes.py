@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 # Keys of [cluster]: the section and key that have taken over, and the former default.
 _MOVED: dict[str, tuple[str, str, object]] = {
@@ -40,9 +40,10 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
     if "network" in tables:
         tables["network"] = _with_units(tables["network"], read=read)
     if read:
-        tell(
+        notify_once(
+            "unit_missing",
             f"network: rates without a unit are read as bytes per second "
-            f'({", ".join(dict.fromkeys(read))}); write the unit, as in "100Mbit/s"'
+            f'({", ".join(dict.fromkeys(read))}); write the unit, as in "100Mbit/s"',
         )
     return tables
 
@@ -76,7 +77,11 @@ def _move(old: dict[str, Any], tables: dict[str, Any]) -> None:
         tables.setdefault(section, {})[key] = value
     renamed = ", ".join(f"cluster.{key} is now {'.'.join(_MOVED[key][:2])}" for key in old)
     values = ", ".join(f"{section}.{key} = {value!r}" for (section, key), value in new.items())
-    tell(f"keys of an earlier version: {renamed}" + (f"; read as {values}" if played else ""))
+    notify_once(
+        "old_name",
+        f"keys of an earlier version: {renamed}" + (f"; read as {values}" if played else ""),
+        severity="info",
+    )
 
 
 def _with_units(value: Any, keys: tuple[str, ...] = _RATES, read: list[str] | None = None) -> Any:
@@ -106,9 +111,10 @@ def _is_number(value: object) -> bool:
 def warn_of_weights(name: str, weights: str) -> None:
     """Warn of unit weights in a method that has no step size for mixing; it always took them."""
     if weights == "laplacian":
-        tell(
+        notify_once(
+            "weights_do_not_average",
             f'{name} with weights = "laplacian" does not average: pairs swap their parameters, and '
-            f'on denser graphs the workers drift apart; take "metropolis"'
+            f'on denser graphs the workers drift apart; take "metropolis"',
         )
 
 
@@ -128,9 +134,11 @@ def upgrade_method(name: Any, settings: Mapping[str, Any]) -> tuple[Any, dict[st
         name = "gasloc_accelerated"
         kept = {key: value for key, value in kept.items() if key not in _GASLOC_ONLY}
     defaults = "".join(f", {k} = {v!r}" for k, v in _GASLOC_DEFAULTS.items() if k not in given)
-    tell(
+    notify_once(
+        "old_name",
         f"gasloc with {', '.join(sorted(given & _GASLOC_THEN))} is now method.name = "
-        f"{name!r}{defaults}"
+        f"{name!r}{defaults}",
+        severity="info",
     )
     return name, kept
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 
 def _is_causal_lm(task: Mapping[str, Any]) -> bool:
@@ -36,9 +36,17 @@ def task_as_released(task: Mapping[str, Any]) -> dict[str, Any]:
 
 def tell_of_revision() -> None:
     """Tell the user that a stored run does without the corrections of later revisions."""
-    tell("the run keeps task.revision = 1, the tokens and the loss with which it began")
+    notify_once(
+        "setting_kept",
+        "the run keeps task.revision = 1, the tokens and the loss with which it began",
+        severity="info",
+    )
 
 
 def tell_of_all_files() -> None:
     """Tell the user that a stored run trains on other files than a new one would."""
-    tell("the run keeps task.all_files = true, the files of its data folder with which it began")
+    notify_once(
+        "setting_kept",
+        "the run keeps task.all_files = true, the files of its data folder with which it began",
+        severity="info",
+    )

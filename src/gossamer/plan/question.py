@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.errors import ConfigError, nearest
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
     PROBED,
@@ -91,9 +91,10 @@ class PlannedSite(Settings):
             )
         for key, value, unit in (("flops", self.flops, "TFLOPS"), ("memory", self.memory, "GB")):
             if value is not None and value < _UNITLESS_MAX:
-                tell(
+                notify_once(
+                    "unit_missing",
                     f"{key} = {value:g} is far too little for a GPU; if it lacks its unit, write "
-                    f'"{value:g}{unit}"'
+                    f'"{value:g}{unit}"',
                 )
         return self
 

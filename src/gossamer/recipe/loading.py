@@ -25,9 +25,9 @@ from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
 from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.notices import tell
 from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
 from gossamer.migrations.tasks import upgrade_stored_recipe
+from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
@@ -390,7 +390,11 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
     kept = outer_values_in(stored or {})
     method = resolve_outer(recipe.method, recipe.train.workers, recipe.train.rounds, kept)
     if kept and method is not recipe.method:
-        tell(f'outer = "auto" keeps the values that the run began with: {kept}')
+        notify_once(
+            "setting_kept",
+            f'outer = "auto" keeps the values that the run began with: {kept}',
+            severity="info",
+        )
     method = with_former_defaults(method, stored)
     return recipe.model_copy(update={"method": method})
 

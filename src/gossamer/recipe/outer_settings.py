@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 from gossamer.outer.rule import OuterValues
 
 
@@ -15,9 +15,17 @@ def without_replaced_outer(table: Mapping[str, Any], given: Mapping[str, Any]) -
     replaced = []
     if given.get("outer") == "auto":
         if replaced := [name for name in names if name in table]:
-            tell(f'outer = "auto" replaces the recipe\'s {" and ".join(replaced)}')
+            notify_once(
+                "auto_outer",
+                f'outer = "auto" replaces the recipe\'s {" and ".join(replaced)}',
+                severity="info",
+            )
     elif table.get("outer") == "auto" and (written := [name for name in names if name in given]):
         replaced = ["outer"]
         rest = "".join(f"; {name} has the method's default" for name in names if name not in given)
-        tell(f'the recipe\'s outer = "auto" is replaced by the given {" and ".join(written)}{rest}')
+        notify_once(
+            "auto_outer",
+            f'the recipe\'s outer = "auto" is replaced by the given {" and ".join(written)}{rest}',
+            severity="info",
+        )
     return {name: value for name, value in table.items() if name not in replaced}

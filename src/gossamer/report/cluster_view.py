@@ -171,7 +171,7 @@ def held_out_line(status: Status) -> str:
 
 
 def newest_events(status: Status) -> list[Mapping[str, Any]]:
-    """Return the recent events and the newest incidents, each once, oldest first."""
+    """Return the recent events and the newest incidents and problems, each once, oldest first."""
     earlier = [
         incident
         for incident in status["incidents"]
@@ -184,7 +184,7 @@ def newest_events(status: Status) -> list[Mapping[str, Any]]:
     # A measurement of every round would crowd out the rest.
     outdated = [event for event in status["events"] if event["kind"] == "disagreement"][:-1]
     recent = [event for event in status["events"] if event not in outdated]
-    return sorted([*earlier, *recent], key=lambda event: -event["age_s"])
+    return sorted([*earlier, *recent, *status["problems"]], key=lambda event: -event["age_s"])
 
 
 def _failures(row: Mapping[str, Any]) -> str:

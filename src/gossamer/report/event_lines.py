@@ -37,6 +37,13 @@ def event_line(
     if kind == "rates":
         return _rates_line(fields["sources"])
     peer_id = fields.get("worker")
+    if kind == "warning" and "count" in fields:  # of the coordinator's history
+        who = "the coordinator" if peer_id is None else name(peer_id)
+        times = f", {fields['count']} times" if fields["count"] > 1 else ""
+        return f"{fields['severity']} of {who} ({fields['code']}{times}): {fields['message']}"
+    if kind == "warning":
+        who = "" if peer_id is None else f" of {name(peer_id)}"
+        return f"{fields.get('severity', kind)}{who}: {fields['message']}"
     if kind in GUARD_EVENTS:
         return alarm_line(kind, fields, "this worker" if peer_id is None else name(peer_id))
     line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))

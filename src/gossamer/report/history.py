@@ -83,8 +83,12 @@ class RunHistory:
         return dict(found)
 
     def incidents(self) -> list[Event]:
-        """Return the lost sites, rejected updates, rollbacks and changes, oldest first."""
-        return sorted(self.of(*INCIDENTS), key=lambda event: event["at_s"])
+        """Return the lost sites, rejected updates, rollbacks, changes and problems, oldest first.
+
+        Of a process's problems with one code only the newest is listed, which has their count.
+        """
+        problems = {(e.get("worker"), e.get("code", e["message"])): e for e in self.of("warning")}
+        return sorted([*self.of(*INCIDENTS), *problems.values()], key=lambda event: event["at_s"])
 
     def line(self, event: Event) -> str:
         """Return an event in words, after its local time."""

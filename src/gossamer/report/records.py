@@ -232,7 +232,7 @@ class Record:
 
     def faults(self) -> list[Event]:
         """Return the events that explain failures."""
-        return [event for event in self.events if event["kind"] in _FAULTS]
+        return [e for e in self.events if e["kind"] in _FAULTS and not e.get("repeats")]
 
 
 def read_records(folders: Sequence[Path], *, thins: bool = False) -> list[Record]:

@@ -13,6 +13,7 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import STATE_KINDS
 from gossamer.errors import CommError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut
 from gossamer.methods.base import Method
+from gossamer.notices import Notify
 
 AGREED_PARTNERS = (
     "`ctx.rng` differs between workers; choose partners with `gm.random_partner` or "
@@ -24,7 +25,7 @@ class MethodAdvice:
     """Gives each warning once: in a simulation for all workers, else for one process.
 
     Args:
-        warn: warns the user.
+        notify: tells the user.
         seems_sound: returns whether no fault is known that concerns this peer.
         knows_faults: `seems_sound` knows of every fault.
     """
@@ -32,13 +33,13 @@ class MethodAdvice:
     def __init__(
         self,
         method: Method,
-        warn: Callable[[str], None],
+        notify: Notify,
         seems_sound: Callable[[int], bool],
         *,
         knows_faults: bool,
     ) -> None:
         self._method = method
-        self._warn = warn
+        self._notify = notify
         self._seems_sound = seems_sound
         self._knows_faults = knows_faults
         self._given = set[str]()
@@ -82,4 +83,4 @@ class MethodAdvice:
     def _warn_once(self, topic: str, message: str) -> None:
         if topic not in self._given:
             self._given.add(topic)
-            self._warn(message)
+            self._notify(f"method_{topic}", message)

@@ -17,6 +17,7 @@ import asyncio
 import copy
 import itertools
 import math
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -52,6 +53,7 @@ from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
+from gossamer.notices import Notify
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.guard.updates import UpdateGuard
@@ -111,7 +113,7 @@ class WorkerContext(Outlet, Mail):
         members: returns the newest membership log that this worker has received.
         boundary: called at every round boundary with this context and the method's state.
         report: reports to the coordinator at once, as after each boundary.
-        warn: warns the user of a problem that does not stop the run.
+        notify: takes the method's notices; a simulation makes events of them.
         recorded: called with each metric: round, name and value.
         connected: returns the workers that take part, as far as is known.
         joining: returns the workers that are receiving a donor's state.
@@ -154,7 +156,7 @@ class WorkerContext(Outlet, Mail):
         progress: Progress,
         ledger: Ledger,
         report: Callable[[], None] = lambda: None,
-        warn: Callable[[str], None] = lambda message: None,
+        notify: Notify = lambda code, text: None,
         recorded: Callable[[int, str, float], None] = lambda round_index, name, value: None,
         connected: Callable[[], tuple[int, ...]] = tuple,
         present_syncers: Callable[[], tuple[int, ...]] = tuple,
@@ -185,7 +187,7 @@ class WorkerContext(Outlet, Mail):
         self._members = members
         self._boundary = boundary
         self._report = report
-        self._warn = warn
+        self._notify = notify
         self._warned_of = set[str]()
         self.exchanges = Exchanges()
         self._recv_errors: dict[tuple[str, int], CommError] = {}  # of this round, by kind and peer
@@ -499,7 +501,7 @@ class WorkerContext(Outlet, Mail):
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         if topic not in self._warned_of:
             self._warned_of.add(topic)
-            self._warn(message)
+            self._notify("_".join(re.findall("[a-z][a-z0-9]*", topic.lower())) or "method", message)
 
     def spoil(self, cause: str) -> None:
         """See `gossamer.comm.syncers.letters.LetterContext`."""

@@ -17,6 +17,7 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, RunFailed
 from gossamer.membership.protocol import Entry, View
+from gossamer.notices import notify
 from gossamer.runtime.state_transfer import Donation, donate
 
 Pack = Callable[[MethodState], Awaitable[Donation]]
@@ -82,7 +83,9 @@ class Donor:
                     donation = await self._pack(state)
                 except PACKING_ERRORS as error:
                     reason = f"worker {self._worker} cannot copy its state: {error!r:.200}"
-                    _log.warning("%s; it trains on, and the joiner waits for a donor", reason)
+                    notify(
+                        "donor_failed", f"{reason}; it trains on, and the joiner waits for a donor"
+                    )
                     for entry in due:
                         self._start(entry, self._decline(entry, reason))
                 continue  # look again for joiners assigned meanwhile

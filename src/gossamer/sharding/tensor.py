@@ -8,7 +8,6 @@ they are large.
 
 from __future__ import annotations
 
-import logging
 import math
 import weakref
 from collections.abc import Callable, Sequence
@@ -22,6 +21,7 @@ from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.sharding.group import Handle, OnFirstRank, ShardGroup, Stored, on_ranks
 from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.utils.host_memory import HUGE_PAGE_BYTES, returned_memory
@@ -38,7 +38,6 @@ _NEW = {"new_empty": None, "new_zeros": 0, "new_ones": 1, "new_full": None}  # w
 _REPEATABLE = {"sum", "any", "all", "max", "min", "amax", "amin", "linalg_vector_norm"}
 _OF_MEMORY = ("device", "layout", "pin_memory", "memory_format", "non_blocking")  # each rank's own
 _HOST = torch.device("cpu")
-_log = logging.getLogger(__name__)
 
 
 class _Values:
@@ -371,10 +370,10 @@ def _in_first_process(op: OpOverload, named: dict[str, Any]) -> Any:
 
 @cache
 def _warn_of_gathering(name: str) -> None:
-    _log.warning(
-        "the method uses the operation %r, which the ranks of a site cannot do each on its own "
-        "range; rank 0 gathers the whole vector for it, and needs that memory",
-        name,
+    notify(
+        "operation_gathers",
+        f"the method uses the operation {name!r}, which the ranks of a site cannot do each on its"
+        f" own range; rank 0 gathers the whole vector for it, and needs that memory",
     )
 
 

@@ -36,7 +36,7 @@ def new_context(
         progress=run.stats[peer_id],
         ledger=run.ledger,
         report=report,
-        warn=lambda message: run.emit("warning", {"message": message}),
+        notify=run.notify,
         recorded=boundaries.record if is_worker else _ignore,
         connected=run.connected,
         present_syncers=lambda: tuple(s for s in run.syncers if s not in run.syncer_absences),

@@ -378,7 +378,7 @@ class SimCoordinator:
             resumed = {name: fields[name] for name in ("worker", "round")}
             self._run.emit("resumed", {**resumed, "time_s": now_s})
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
-            self._run.emit("warning", {"message": fields["message"]})
+            self._run.notify("spoilt", fields["message"])
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to
             self._boundaries.members_changed()
 

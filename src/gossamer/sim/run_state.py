@@ -24,6 +24,7 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.notices import Notice
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -199,9 +200,7 @@ class RunState:
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
         self._bottlenecks = BottleneckWatch(self.method, self.num_workers)
-        self.advice = MethodAdvice(
-            self.method, self._advise, self._has_no_faults, knows_faults=True
-        )
+        self.advice = MethodAdvice(self.method, self.advise, self._has_no_faults, knows_faults=True)
 
     def _has_no_faults(self, peer_id: int) -> bool:
         """Return whether nothing is set to fail, and neither this peer nor another has ended."""
@@ -325,15 +324,18 @@ class RunState:
 
     def emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event; measurements and rounds are the run's history."""
-        if kind == "warning":
-            fields = {**fields, "time_s": self.loop.time()}
         if kind in ("round", "measure", "joined", "resumed", "lost", *GUARD_EVENTS):
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
 
-    def _advise(self, message: str) -> None:
+    def notify(self, code: str, text: str, **more: bool) -> None:
+        """Report a problem of the simulated run; the listener decides whether the user sees it."""
+        kind, fields = Notice(code, text).event()
+        self.emit(kind, {**fields, **more, "time_s": self.loop.time()})
+
+    def advise(self, code: str, text: str) -> None:
         """Warn of a bottleneck or a mistake in a method, which may cause other warnings."""
-        self.emit("warning", {"message": message, "is_advice": True})
+        self.notify(code, text, is_advice=True)
 
     def warn_of_bottlenecks(self) -> None:
         """Say what holds the run back, once that is certain."""
@@ -344,7 +346,7 @@ class RunState:
         sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}
         rates = partial(self.network.rates.take, self.loop.time_ns())
         for line in self._bottlenecks.look(sums, rates, size):
-            self._advise(line)
+            self.advise("bottleneck", line)
 
     def _just_finished(self) -> set[int]:
         """Return the workers that have done the last round, unless each counts its own rounds."""

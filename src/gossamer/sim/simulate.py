@@ -211,7 +211,7 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
         raise
     result = _result(run)
     if warning := overshoot_warning(run.history, dict(run.method)):
-        run.emit("warning", {"message": warning, "is_advice": True})
+        run.advise("overshoot", warning)
     run.emit("end", {"summary": result.summary})
     return result
 

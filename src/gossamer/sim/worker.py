@@ -114,7 +114,7 @@ class SimWorker(Worker):
         progress.count_letter_wait()
         progress.count_bytes(self._run.network.bytes_moved(self.peer_id))
         for warning in self._newly_cut_off(unreached):
-            self._run.emit("warning", {"message": warning})
+            self._run.notify("cut_off", warning)
         return Report(
             **self.identity(),
             **self.position(),
@@ -220,7 +220,7 @@ class SimWorker(Worker):
             about = {"worker": self.peer_id, "time_s": self._run.loop.time()}
             self._run.emit(kind, {**about, **fields})
             line = alarm_line(kind, fields, f"worker {self.peer_id}")
-            self._run.emit("warning", {"message": line})
+            self._run.notify(kind, line)
 
     def _is_working(self) -> bool:
         """Return whether it trains, and count its bytes: neither is counted as time passes."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from functools import partial
 from importlib import import_module
 from typing import Any
 
+from gossamer.notices import notify
 from gossamer.torchtitan.wrapping import wrapped
 
 
@@ -60,10 +60,10 @@ class SiteData(Iterator[Any]):
         """Continue from a position with the next batch, unless it is of another shard."""
         self.has_checkpoint = True
         if state["shard"] != self._shard:
-            warnings.warn(
+            notify(
+                "data_shards_changed",
                 f"the data had {state['shard'][1]} shards and now has {self._shard[1]}, one for "
                 f"each data-parallel rank of each site: the new ones are read from the start",
-                stacklevel=2,
             )
             return
         self._stateful().load_state_dict(state["position"])

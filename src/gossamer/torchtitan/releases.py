@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -12,9 +11,8 @@ from importlib import import_module, metadata
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.torchtitan.wrapping import Around, wrapped, wrapper
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -134,8 +132,11 @@ def installed_release() -> type[Release02]:
     if not earlier:
         raise ConfigError(f"torchtitan {version} is too old; install one of {tested}")
     if version not in TESTED:
-        line = "torchtitan %s is untested, and is treated as %s; if that fails, install one of %s"
-        _log.warning(line, version, earlier[-1], tested)
+        notify(
+            "untested_version",
+            f"torchtitan {version} is untested, and is treated as {earlier[-1]}; if that fails, "
+            f"install one of {tested}",
+        )
     return TESTED[earlier[-1]]
 
 

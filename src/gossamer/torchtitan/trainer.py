@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial, reduce
 from importlib import import_module
@@ -14,11 +13,10 @@ from torch import Tensor
 from gossamer.cluster.join.run import Run, join
 from gossamer.cluster.join.site import local_part
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.torchtitan.data import SiteData
 from gossamer.torchtitan.releases import Release02
 from gossamer.torchtitan.wrapping import Around, wrapped
-
-_log = logging.getLogger(__name__)
 
 PAUSE_AT_MOST = "1h"  # for compilation, a validation or a checkpoint
 _NO_TRAINING = "that trains nothing; run it with `-m torchtitan.train`"
@@ -203,4 +201,4 @@ class SiteTrainer:
 
     def _note(self, line: str) -> None:
         if self._run._site.is_leader:
-            _log.warning("%s", line)
+            notify("torchtitan_setting", line, severity="info")

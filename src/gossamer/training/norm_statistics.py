@@ -6,7 +6,6 @@ these. Training never reads them: they are renewed only on a copy that is evalua
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import product
 from math import ceil
@@ -17,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.training.task import Batch, Task
 
 NUM_BATCHES = 32  # PyTorch's running average, with its momentum of 0.1, is as noisy as one of 19
@@ -26,8 +26,6 @@ STALE = (
     "averaged, and may not fit the final model; before you use it, renew them on training data "
     "with torch.optim.swa_utils.update_bn(loader, model)"
 )
-
-_log = logging.getLogger(__name__)
 
 
 def norm_layers(model: nn.Module) -> list[Any]:
@@ -60,7 +58,7 @@ class NormStatistics:
     def give_up(self, error: Exception) -> None:
         """Leave the statistics as they are from now on, and tell the user."""
         self._initial = {}
-        _log.warning("the training data cannot be read here (%s): %s", error, STALE)
+        notify("stale_statistics", f"the training data cannot be read here ({error}): {STALE}")
 
     def batches(self, task: Task, workers: Sequence[int]) -> Iterator[Batch]:
         """Yield equally many training batches of each worker, as far as this machine has them."""

@@ -7,7 +7,6 @@ the optimizers that it wraps. Copies of the weights come with the weights that t
 
 from __future__ import annotations
 
-import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.notices import notify
 from gossamer.training.plain_values import flattened, is_plain, nested
 from gossamer.training.weight_points import WeightPoints, is_pytorchs
 
@@ -114,11 +114,11 @@ class OptimizerState:
             for kind, tensor in tensors.items():
                 tensor.detach().copy_(outside.get(parameter, {}).pop(kind, tensor))
         if lost := [kind for own in outside.values() for kind in own]:
-            warnings.warn(
+            notify(
+                "optimizer_state_not_kept",
                 f"{type(self.optimizer).__name__} keeps tensors in its attribute "
                 f"{lost[0].split()[2]!r}, which it has not made here yet, so that they begin anew; "
                 f"make them in its constructor, or keep them in its `state`",
-                stacklevel=2,
             )
 
 

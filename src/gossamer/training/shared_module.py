@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 
 from torch import nn
 
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import ParameterLayout, part_of, plain_name
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
 from gossamer.training.watch import StateWatch, warnings_of_averages
 
 _LOOK_EVERY = 64  # batches; before that at each power of two
-
-_log = logging.getLogger(__name__)
 
 
 def check_viewable(model: nn.Module, layout: ParameterLayout) -> None:
@@ -46,7 +44,7 @@ class SharedModuleCheck:
         self._num_batches = 0
         self._has_warned = False
         for message in warnings_of_averages(model):
-            _log.warning("%s", message)
+            notify("averaged_state", message)
 
     def after_batch(self) -> None:
         """Count a batch, and at times look at the model. Raises `ConfigError`."""
@@ -65,11 +63,11 @@ class SharedModuleCheck:
                 )
             if not self._has_warned:
                 self._has_warned = True
-                _log.warning(
-                    "training changes the model's %s, which is neither averaged nor saved, and "
-                    "which simulated workers share. Unless it is a cache, keep its values in a "
-                    "persistent buffer",
-                    each,
+                notify(
+                    "state_not_kept",
+                    f"training changes the model's {each}, which is neither averaged nor saved, "
+                    f"and which simulated workers share. Unless it is a cache, keep its values in"
+                    f" a persistent buffer",
                 )
 
     def _check_trained(self, now: Mapping[str, nn.Parameter]) -> None:

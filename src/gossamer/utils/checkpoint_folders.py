@@ -11,7 +11,6 @@ import errno
 import fcntl
 import itertools
 import json
-import logging
 import os
 import shutil
 import weakref
@@ -25,6 +24,7 @@ from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.migrations.checkpoints import read_unsealed
+from gossamer.notices import notify
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.run_files import ROUND_PREFIX
 
@@ -34,7 +34,6 @@ _CHECKSUM = b', "checksum": '  # and eight hexadecimal digits
 _REPLACED = ".replaced"  # ends the hidden name of a checkpoint while another takes its place
 _REMOVED = ".removed.partial"  # ends the hidden name of a folder while it is deleted
 _BLOCK_BYTES = 1 << 20
-_log = logging.getLogger(__name__)
 
 
 def complete(root: Path, stem: str = ROUND_PREFIX) -> dict[int, Path]:
@@ -84,7 +83,7 @@ def newest_whole(root: Path, versions: Collection[int]) -> Path | None:
             return folder
         except CheckpointError as error:
             newest_error = newest_error or error
-            _log.warning("%s; an older checkpoint is looked for", error)
+            notify("checkpoint_damaged", f"{error}; an older checkpoint is looked for")
     if newest_error is not None:
         raise newest_error
     return None
@@ -204,7 +203,10 @@ def _delete(path: Path) -> None:
 
 @cache  # once for each
 def _warn_of_left_over(path: Path) -> None:
-    _log.warning("%s is no longer needed, but cannot be removed; is a file of it open?", path)
+    notify(
+        "file_left_over",
+        f"{path} is no longer needed, but cannot be removed; is a file of it open?",
+    )
 
 
 def sweep(root: Path, stem: str = ROUND_PREFIX) -> list[Path]:

@@ -13,12 +13,7 @@ from importlib.metadata import PackageNotFoundError, requires
 from pathlib import Path
 
 from gossamer.errors import ConfigError
-
-# Control characters, separators of lines, overrides of the direction of writing, and what no
-# encoding or no XML can hold.
-_UNPRINTABLE = re.compile(
-    r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufffe\uffff]"
-)
+from gossamer.printing import printable as printable  # noqa: PLC0414
 
 
 def gossamer_command(*arguments: str | Path) -> str:
@@ -80,11 +75,6 @@ def _packages(extra: str) -> list[str]:
             inner = re.fullmatch(r"gossamer\[(.+)\]", requirement.strip())
             found += _packages(inner[1]) if inner else [requirement.strip()]
     return found
-
-
-def printable(text: str, keep: str = "") -> str:
-    """Return a text with escapes such as \\x1b for its control characters, but those in `keep`."""
-    return _UNPRINTABLE.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
 
 
 def print_note(message: str) -> None:

@@ -20,7 +20,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, PlainSerializer, SerializationInfo
 
-from gossamer.migrations.notices import tell
+from gossamer.notices import notify_once
 
 _LENGTH_MAX = 100  # characters of a quantity
 _TYPOGRAPHY = str.maketrans(
@@ -230,9 +230,10 @@ def parse_latency(value: object) -> float:
         raise ValueError(f"{value!r} is ambiguous as a latency; write ms, or min for minutes")
     is_typed = _needs_units.get() or not isinstance(value, float)
     if is_typed and not last.isalpha() and seconds >= _LATENCY_DOUBTED_S:
-        tell(
+        notify_once(
+            "unit_missing",
             f"latency = {seconds:g} has no unit, and is read as {seconds:g} seconds; write "
-            f'"{seconds:g}ms" for milliseconds, or "{seconds:g}s"'
+            f'"{seconds:g}ms" for milliseconds, or "{seconds:g}s"',
         )
     return seconds
 

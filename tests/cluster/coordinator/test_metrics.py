@@ -43,13 +43,14 @@ async def test_metrics_follow_a_lost_site_a_rollback_and_the_end(
     monkeypatch.setattr("gossamer.cluster.coordinator.metrics_server.time", still)
     target, last = reserve_address(), []
 
-    def say(line: str) -> None:
-        if "last scrape" in line:
+    def scrape_last(code: str, text: str, severity: str) -> None:
+        if code == "waits_for_scrape":
             last.append(asyncio.create_task(scrape(target)))
 
+    monkeypatch.setattr("gossamer.cluster.coordinator.metrics_server.notify", scrape_last)
     async with (
         running(tmp_path, clock=ManualClock(), workers=2) as (it, address),
-        serving_metrics(it, target, asyncio.Event(), say),
+        serving_metrics(it, target, asyncio.Event()),
     ):
         assert "loss" not in await scrape(target)
         fleet = [Worker(address), Worker(address)]
@@ -89,7 +90,7 @@ async def test_a_real_prometheus_fires_the_shipped_alerts(tmp_path: Path) -> Non
 
     async with (
         running(tmp_path, own, ManualClock(), workers=1) as (it, address),
-        serving_metrics(it, target, asyncio.Event(), print),
+        serving_metrics(it, target, asyncio.Event()),
     ):
         worker = Worker(address, mine)
         await worker.join()

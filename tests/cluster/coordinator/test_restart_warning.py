@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
-import pytest
-
 import gossamer as gm
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.comm.context import MethodState
 from harnesses.joining import coordinator, own_worker
+from harnesses.notices import noticed
 
 
 def train(folder: Path, *, rounds: int, inner_steps: int = 1) -> None:
@@ -26,10 +25,10 @@ def test_a_program_is_told_of_checkpoints_of_its_recipe_and_of_no_others(tmp_pat
     train(tmp_path, rounds=2)
     (earlier,) = tmp_path.glob("run-*")
     train(tmp_path, rounds=2, inner_steps=2)  # a warning is an error here
-    with pytest.warns(UserWarning, match="starts from round 0") as told:
+    with noticed("starts_anew", match="starts from round 0") as told:
         train(tmp_path, rounds=3)
-    assert f"{earlier} has checkpoints of the same recipe, up to round 2" in str(told[0].message)
-    assert f'folder="{earlier}"' in str(told[0].message)
+    assert f"{earlier} has checkpoints of the same recipe, up to round 2" in told.problems[0]
+    assert f'folder="{earlier}"' in told.problems[0]
 
 
 def test_other_values_of_auto_do_not_hide_earlier_checkpoints(tmp_path: Path) -> None:
@@ -40,7 +39,7 @@ def test_other_values_of_auto_do_not_hide_earlier_checkpoints(tmp_path: Path) ->
     )
     with (
         coordinator(tmp_path / "new", chosen, workers=1, rounds=1, linger_s=0.0) as address,
-        pytest.warns(UserWarning, match="up to round 2"),
+        noticed("starts_anew", match="up to round 2"),
     ):
         own_worker(address, auto, lambda: math.inf, worker=0, folder=tmp_path / "run-{run}")
 

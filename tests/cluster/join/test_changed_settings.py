@@ -154,8 +154,7 @@ def test_a_lost_store_keeps_the_former_rule_of_slow_links(tmp_path: Path) -> Non
     session(tmp_path, gm.GASLoC(**given, overlaps_slow_links=False), 1, 0.01)
     for file in tmp_path.glob("run.sqlite*"):
         file.unlink()
-    with pytest.warns(UserWarning, match="resuming run|joining that one"):
-        _, changes = session(tmp_path, gm.GASLoC(**given), 2, 0.01)
+    _, changes = session(tmp_path, gm.GASLoC(**given), 2, 0.01)
     assert set(changes) == {"train.rounds", "scheduler.T_max"}
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
@@ -62,7 +61,6 @@ def step(model: nn.Module, optimizers: Optimizers, schedulers: Schedulers) -> No
         part.step()
 
 
-@pytest.mark.filterwarnings("ignore:resuming run")
 def test_a_resumed_run_with_containers_equals_training_alone(tmp_path: Path) -> None:
     for rounds in (1, 2):
         model, optimizers, schedulers = build()

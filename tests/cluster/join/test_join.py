@@ -37,6 +37,7 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator, own_worker, train
+from harnesses.notices import noticed
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_loop.py"
 
@@ -154,16 +155,16 @@ def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None
         staying = threads.submit(own_worker, address, method, goal, worker=0, seed=1)
         own_worker(address, method, lambda: 3, worker=1, seed=2)
         assert not staying.done()
-        with pytest.warns(UserWarning, match=r"rate of 0\.02, and .* with 0\.05 up to") as told:
+        with noticed(
+            "learning_rate_jumps", match=r"rate of 0\.02, and .* with 0\.05 up to"
+        ) as told:
             seen, steps = own_worker(
                 address, method, goal, worker=1, seed=3, learning_rate=0.02, events=hear
             )
         others, _ = staying.result(PATIENCE_S)
     first = joined[0]["round"]
     assert len(joined) == 1 and joined[0]["donor"] == 0 and first > 3
-    rates = [warning for warning in told if "rate of" in str(warning.message)]
-    assert [str(warning.message) for warning in rates] == warned  # once
-    assert rates[0].filename == own_worker.__code__.co_filename  # the user's program
+    assert told.texts("learning_rate_jumps") == warned  # once
     assert steps == 60 * (first + 3)  # counted on from the donor's
     # After the very last round one of them may have left before the other had heard of it.
     for rounds in (first + 1, first + 2):
@@ -219,7 +220,7 @@ def test_a_worker_that_comes_back_goes_on_in_the_schedule(
             staying.result(PATIENCE_S)
     assert first >= 60 and joined.is_set()
     told = [r for r in caplog.records if r.getMessage().startswith("`events=` has raised ZeroDivi")]
-    assert len(told) == 1 and told[0].exc_info is not None
+    assert len(told) == 1 and "Traceback" in told[0].getMessage()
 
 
 def test_places_are_known_before_with_and_nobody_waits_for_them(tmp_path: Path) -> None:
@@ -307,7 +308,7 @@ def test_workers_with_the_same_batches_are_told_once(tmp_path: Path, are_equal: 
                 run.step()
         return told
 
-    told_to_users = pytest.warns(UserWarning, match="train on the same batches")
+    told_to_users = noticed("same_batches", match="train on the same batches")
     with (
         coordinator(tmp_path, method, workers=2, rounds=4) as address,
         ThreadPoolExecutor(2) as threads,
@@ -360,7 +361,7 @@ def test_a_worker_that_comes_back_after_the_end_holds_the_final_model(tmp_path: 
         model = TinyMLP(num_hidden=8).build()  # with other values
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
         with ExitStack() as stack:
-            with pytest.warns(UserWarning, match="nothing is left to train.*another `folder=`"):
+            with noticed("run_is_over", match="nothing is left to train.*another `folder=`"):
                 run = stack.enter_context(
                     gm.join(address, method=method, model=model, worker=0, folder=out)
                 )
@@ -865,7 +866,9 @@ def test_an_optimizer_that_keeps_more_than_tensors_keeps_it_to_itself() -> None:
         own.check()
         assert own.state_tensors()
         optimizer.state[model.weight]["schedule"] = strange
-        with pytest.warns(UserWarning, match=f"SGD keeps 'schedule' as {type(strange).__name__}, "):
+        with noticed(
+            "optimizer_state_not_kept", match=f"SGD keeps 'schedule' as {type(strange).__name__}, "
+        ):
             own.check()
         own.check()  # tells it once
         assert own.state_tensors() == {}

@@ -22,6 +22,7 @@ from gossamer import integrations
 from gossamer.cluster.join import Run
 from gossamer.integrations import LightningCallback
 from harnesses.joining import coordinator
+from harnesses.notices import noticed
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::pytorch_lightning.utilities.warnings.PossibleUserWarning",  # advice on speed
@@ -212,7 +213,7 @@ def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path) -> None:
             trainer(run).fit(model, DataLoader(DATA, 5), ckpt_path=file)
         run = gm.join(address, method=METHOD, model=model)
         model.rate = 0.01
-        with pytest.warns(UserWarning, match=r"ckpt_path.*lr = 0.1 .not 0.01"):
+        with noticed("settings_restored", match=r"ckpt_path.*lr = 0.1 .not 0.01"):
             trainer(run, max_steps=6).fit(model, DataLoader(DATA, 5), ckpt_path=file)
     assert len(model.batches) == 4
     alone, _ = train_alone([[batch] for batch in (*DATA.split(5), *model.batches)])

@@ -25,6 +25,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
 from harnesses.joining import coordinator
+from harnesses.notices import Notices
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -163,11 +164,13 @@ def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_an_averaged_model_that_would_get_outer_steps_is_named(is_frozen: bool) -> None:
+def test_an_averaged_model_that_would_get_outer_steps_is_named(
+    notices: Notices, is_frozen: bool
+) -> None:
     average = torch.optim.swa_utils.AveragedModel(network()).requires_grad_(not is_frozen)
     own = UserEngine(nn.ModuleDict({"student": network(), "ema": average}))
     own.begin()
-    told = list(own.new_warnings())
+    told = notices.problems
     own.close()
     assert ["'ema' is an AveragedModel" in each for each in told] == [True] * (not is_frozen)
 
@@ -343,11 +346,12 @@ CHANGES: dict[str, tuple[Callable[[Any], object], str | None]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_state_that_would_be_lost_is_named_once(change: str) -> None:
+def test_state_that_would_be_lost_is_named_once(notices: Notices, change: str) -> None:
     model, (apply, named) = Stateful(), CHANGES[change]
-    told: list[str] = []
-    kept = KeptState(model, ALONE, (), told)
+    kept = KeptState(model, ALONE, ())
     for _ in range(3):
         apply(model)
         assert kept.take() == {}
-    assert [f"model's {named} changes" in message for message in told] == [True] * bool(named)
+    assert [f"model's {named} changes" in message for message in notices.problems] == [True] * bool(
+        named
+    )

@@ -19,6 +19,7 @@ from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.errors import ConfigError
 from harnesses import optimizers
 from harnesses.joining import coordinator
+from harnesses.notices import noticed
 
 KINDS = ["Lookahead", "LateLookahead", "DualAveraging", "InGroups", "Wrapper", "ListWrapper"]
 
@@ -159,14 +160,14 @@ def test_moments_in_attributes_are_loaded_or_named() -> None:
     )
     donor, joiner = UserOptimizer(first, model=models[0]), UserOptimizer(second, model=models[1])
     first.moments = {models[0][0].bias: torch.arange(3.0)}
-    with pytest.warns(UserWarning, match="Own keeps tensors in its attribute 'moments'"):
+    with noticed("optimizer_state_not_kept", match="Own keeps tensors in its attribute 'moments'"):
         hand_over(donor, joiner)
     second.moments = {models[1][0].bias: torch.zeros(3)}
     hand_over(donor, joiner)
     assert second.moments[models[1][0].bias].tolist() == [0, 1, 2]
     assert second.param_groups[0]["matrices"][0] is models[1][0].weight
     first.state[models[0][0].bias]["phase"] = torch.ones(3, dtype=torch.complex128)
-    with pytest.warns(UserWarning, match="Own keeps 'phase' as torch.complex128"):
+    with noticed("optimizer_state_not_kept", match="Own keeps 'phase' as torch.complex128"):
         donor.check()
 
 

@@ -23,6 +23,7 @@ from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.participant import Stopped
+from harnesses.notices import Notices, noticed
 
 
 @pytest.fixture
@@ -88,27 +89,29 @@ def test_each_parameter_has_a_storage_of_its_own() -> None:
 
 @pytest.mark.parametrize(("num_batches", "is_wrong"), [(1, False), (2, True)])
 def test_a_loop_that_counts_the_batches_of_accumulation_is_told_once(
-    num_batches: int, is_wrong: bool
+    notices: Notices, num_batches: int, is_wrong: bool
 ) -> None:
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    own, told = UserEngine(model), []
+    own = UserEngine(model)
     own.begin()
     for batch in range(12):
         model(torch.ones(1)).backward()
         if batch > 3 and batch % num_batches == 0 and batch != 9:
             optimizer.step()
             optimizer.zero_grad()
-        told += own.new_warnings()
+        own.check_loop()
     own.close()
-    assert ["gradient accumulation" in message for message in told] == [True] * is_wrong
+    assert ["gradient accumulation" in message for message in notices.problems] == [True] * is_wrong
 
 
 @pytest.mark.parametrize("cleared", ["later", "to none", "to zero"])
-def test_steps_that_a_gradient_scaler_skips_are_no_accumulation(cleared: str) -> None:
+def test_steps_that_a_gradient_scaler_skips_are_no_accumulation(
+    notices: Notices, cleared: str
+) -> None:
     model = nn.Linear(1, 1)
     optimizer, scaler = torch.optim.SGD(model.parameters()), torch.amp.GradScaler("cpu", 2.0**16)
-    own, told = UserEngine(model), []
+    own = UserEngine(model)
     own.begin()
     for value in (1e38, 1.0) * 6:
         optimizer.zero_grad()
@@ -117,26 +120,26 @@ def test_steps_that_a_gradient_scaler_skips_are_no_accumulation(cleared: str) ->
         scaler.update()
         if cleared != "later":
             optimizer.zero_grad(set_to_none=cleared == "to none")
-        told += own.new_warnings()
+        own.check_loop()
     own.close()
-    assert scaler.get_scale() == 2.0**10 and not told
+    assert scaler.get_scale() == 2.0**10 and not notices.problems
 
 
 @pytest.mark.usefixtures("alone")
 @pytest.mark.parametrize(("num_steps", "is_wrong"), [(6, False), (20, True)])
 def test_a_sharded_loop_is_told_of_accumulation_when_no_scaler_explains_it(
-    num_steps: int, is_wrong: bool
+    notices: Notices, num_steps: int, is_wrong: bool
 ) -> None:
     model = fully_shard(nn.Linear(1, 1), mesh=init_device_mesh("cpu", (1,)))
     optimizer = torch.optim.SGD(model.parameters())
-    own, told = UserEngine(model), []
+    own = UserEngine(model)
     own.begin()
     for _ in range(num_steps):
-        told += own.new_warnings()
+        own.check_loop()
         optimizer.step()
-        told += own.new_warnings()
+        own.check_loop()
     own.close()
-    assert ["gradient accumulation" in message for message in told] == [True] * is_wrong
+    assert ["gradient accumulation" in message for message in notices.problems] == [True] * is_wrong
 
 
 def test_a_loop_without_batches_is_told() -> None:
@@ -152,7 +155,9 @@ def test_a_loop_that_trains_only_a_part_is_told_to_freeze_the_rest() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     for part, told in ((model, []), (model[1], ["'0.weight' and 1 other"])):
         optimizer = UserOptimizer(torch.optim.SGD(part.parameters()), model=model)
-        found = list(UserEngine(model, optimizer).new_warnings())
+        with noticed() as notices:
+            UserEngine(model, optimizer).check_loop()
+        found = notices.texts("parameters_not_trained")
         assert len(found) == len(told) and all(map(str.__contains__, found, told))
 
 

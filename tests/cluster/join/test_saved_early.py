@@ -16,6 +16,7 @@ import gossamer as gm
 from gossamer.cluster.export import saving_failure
 from gossamer.training import trial_export
 from harnesses.joining import coordinator
+from harnesses.notices import noticed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")
 
@@ -66,7 +67,7 @@ def test_a_model_that_cannot_save_itself_is_named_before_its_first_step(tmp_path
     model.generation_config.temperature = 0.6  # without `do_sample`, as in many public models
     with coordinator(tmp_path, METHOD, workers=1, rounds=1, linger_s=0.0) as address:
         run = gm.join(address, method=METHOD, model=model, folder=tmp_path)
-        with pytest.warns(UserWarning, match="trial of LlamaForCausalLM.save_pre.*temperature"):
+        with noticed("model_not_savable", match="trial of LlamaForCausalLM.save_pre.*temperature"):
             run.start()
         while run.step():
             pass

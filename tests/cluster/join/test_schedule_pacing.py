@@ -16,6 +16,7 @@ import gossamer as gm
 from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.schedule_pacing import PacedSchedule
 from harnesses.joining import coordinator
+from harnesses.notices import noticed
 
 STEPS = 20
 KINDS: dict[str, Callable[[Any], Any]] = {
@@ -113,7 +114,6 @@ def skip(folder: Path, loop: Loop, step: Callable[[], Any], rounds: int, **given
     return rates
 
 
-@pytest.mark.filterwarnings("ignore:resuming run")
 def test_a_scheduler_follows_skipped_steps_also_after_a_resume(tmp_path: Path) -> None:
     rates = []
     for rounds in (2, 4):
@@ -124,12 +124,12 @@ def test_a_scheduler_follows_skipped_steps_also_after_a_resume(tmp_path: Path) -
 
 def test_a_scheduler_that_was_not_passed_is_named(tmp_path: Path) -> None:
     loop = Loop("lambda")
-    with pytest.warns(UserWarning, match="scheduler=.*run.progress"):
+    with noticed("schedule_drifts", match="scheduler=.*run.progress"):
         skip(tmp_path, loop, loop.step, 4)
 
 
 def test_a_scheduler_of_epochs_is_left_alone_and_named(tmp_path: Path) -> None:
     loop = Loop("milestones")
-    with pytest.warns(UserWarning, match="MultiStepLR.*run.progress"):
+    with noticed("schedule_drifts", match="MultiStepLR.*run.progress"):
         skip(tmp_path, loop, loop.optimizer.step, 4, scheduler=loop.scheduler)
     assert loop.scheduler.last_epoch == 0

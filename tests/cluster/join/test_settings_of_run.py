@@ -157,7 +157,6 @@ def test_the_run_of_a_recipe_is_named(tmp_path: Path) -> None:
         _job_of_run(received(settings), None, None, None, [])
 
 
-@pytest.mark.filterwarnings("ignore:.*(inner_steps|the run is over)")
 def test_a_continued_run_has_its_former_defaults_and_its_changes(tmp_path: Path) -> None:
     method = "gasloc:outer=auto,local_steps=by_time,inner_steps="
     former = planned(tmp_path, f"{method}2,overlaps_slow_links=false", workers=1)

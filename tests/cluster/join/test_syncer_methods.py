@@ -165,7 +165,6 @@ def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_p
             assert end.result(PATIENCE_S)[0].tolist() == [(94 + 82) / 2] * 3
 
 
-@pytest.mark.filterwarnings("ignore:nothing of worker", "ignore:.*before its first merge")  # a race
 def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     tmp_path: Path,
 ) -> None:

@@ -18,6 +18,7 @@ from gossamer.cluster.join import Run
 from gossamer.cluster.join.schedules import check_pace
 from gossamer.integrations import GossamerCallback
 from harnesses.joining import coordinator
+from harnesses.notices import noticed
 
 METHOD = gm.LocalSGD(inner_steps=2)
 DATA = [{"x": row} for row in torch.linspace(-1, 1, 64).view(32, 2)]
@@ -84,7 +85,7 @@ def test_a_constant_schedule_is_resumed_anywhere(tmp_path: Path, address: str) -
 
 def test_changes_that_a_checkpoint_undoes_are_named(tmp_path: Path, address: str) -> None:
     trainer(tmp_path, Model(), max_steps=6).train()
-    with pytest.warns(UserWarning, match=r"resume_from_checkpoint.*lr = 0.6 .not 0.06.*betas"):
+    with noticed("settings_restored", match=r"resume_from_checkpoint.*lr = 0.6 .not 0.06.*betas"):
         resumed(tmp_path, address, max_steps=6, learning_rate=0.06, adam_beta2=0.9)
 
 

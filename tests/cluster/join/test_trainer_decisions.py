@@ -19,6 +19,7 @@ import gossamer as gm
 from gossamer.cluster.join import Run
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.notices import Notices
 
 METHOD = gm.DiLoCo(inner_steps=2)
 DATA: Any = torch.linspace(-1, 1, 48).view(12, 4)
@@ -84,7 +85,7 @@ class OwnLoss(Trainer):
         return (outputs["loss"], outputs) if return_outputs else 7 + outputs["loss"]
 
 
-def test_hugging_face(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
+def test_hugging_face(notices: Notices, tmp_path: Path) -> None:
     log: list[dict[str, float]] = []
 
     def fit(run: Run, model: Model) -> None:
@@ -108,10 +109,10 @@ def test_hugging_face(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     ]
     logged = [line["eval_loss"] for line in log if "eval_loss" in line]
     assert [event["loss_sum"] / 12 for event in found] == pytest.approx(logged[:2])
-    assert any("load_best_model_at_end" in str(each.message) for each in recwarn)
+    assert any("load_best_model_at_end" in text for text in notices.texts("own_best_model"))
 
 
-def test_lightning(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
+def test_lightning(notices: Notices, tmp_path: Path) -> None:
     def fit(run: Run, model: Model) -> None:
         callbacks: Any = [
             LightningCallback(run),
@@ -130,4 +131,4 @@ def test_lightning(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     ]
     assert found[0]["loss_sum"] / 12 == pytest.approx(DATA.square().mean().item())
     for name in ("ReduceLROnPlateau", "monitor='val_loss'"):
-        assert any(name in str(each.message) for each in recwarn)
+        assert any(name in text for text in notices.texts("own_best_model"))

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from gossamer.cluster.join.trainer_hooks import StepFigures
 from gossamer.errors import RunFailed
 from gossamer.integrations import GossamerCallback, _shuffle_anew
+from harnesses.notices import noticed
 
 
 def test_tokens_of_a_compiled_model_are_counted_without_compiling_for_each_batch() -> None:
@@ -126,5 +127,5 @@ def test_a_worker_that_comes_back_reads_other_batches_or_is_told() -> None:
         _shuffle_anew(loader, steps_completed)
         orders.append([int(batch) for batch in loader])
     assert orders[0] != orders[1]
-    with pytest.warns(UserWarning, match="at step 4, and its stream of data begins anew"):
+    with noticed("data_begins_anew", match="at step 4, and its stream of data begins anew"):
         _shuffle_anew(DataLoader(Stream()), 4)

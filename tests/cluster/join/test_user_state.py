@@ -31,6 +31,7 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, user_tensors
 from gossamer.errors import ConfigError
 from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.notices import Notices
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -208,28 +209,31 @@ def test_what_cannot_be_stored_is_refused_before_the_run(tmp_path: Path) -> None
 
 
 @pytest.mark.processes
-def test_what_cannot_be_restored_is_named(tmp_path: Path) -> None:
+def test_what_cannot_be_restored_is_named(notices: Notices, tmp_path: Path) -> None:
     save(state_of(data=shuffled(num_workers=1)), tmp_path)
     with pytest.raises(ConfigError, match=f"'data'.*{tmp_path}"):
         state_of(data=shuffled()).load(tmp_path, pytest.fail)
-    told: list[str] = []
-    state_of(other=Holder()).load(tmp_path, told.append)
-    assert len(told) == 2 and "'data'" in told[0] and "'other'" in told[1]
+    state_of(other=Holder()).load(tmp_path)
+    assert (
+        len(notices.problems) == 2
+        and "'data'" in notices.problems[0]
+        and "'other'" in notices.problems[1]
+    )
 
 
 @pytest.mark.processes
-def test_a_stream_that_only_other_processes_read_is_warned_of(tmp_path: Path) -> None:
-    data, told = stream(tmp_path), []
+def test_a_stream_that_only_other_processes_read_is_warned_of(
+    notices: Notices, tmp_path: Path
+) -> None:
+    data = stream(tmp_path)
     state = state_of(data=data)
     next(iter(torch.utils.data.DataLoader(data, num_workers=1)))
     state.stepped()
-    state.take(told.append)
-    assert len(told) == 1 and "StatefulDataLoader" in told[0]
+    state.take()
+    assert len(notices.problems) == 1 and "StatefulDataLoader" in notices.problems[0]
 
 
-def test_the_stream_of_a_restarted_trainer_goes_on(
-    tmp_path: Path, recwarn: pytest.WarningsRecorder
-) -> None:
+def test_the_stream_of_a_restarted_trainer_goes_on(notices: Notices, tmp_path: Path) -> None:
     from transformers import Trainer, TrainingArguments
 
     from gossamer.integrations import GossamerCallback
@@ -253,7 +257,7 @@ def test_the_stream_of_a_restarted_trainer_goes_on(
             )  # fmt: skip
             Trainer(model, arguments, train_dataset=data, callbacks=[GossamerCallback(run)]).train()
     assert seen == [0, 1, 3, 4]  # the Trainer had read one batch ahead
-    assert not [warning for warning in recwarn if "begins anew" in str(warning.message)]
+    assert "data_begins_anew" not in notices.codes
 
 
 TWO_RANKS = """
@@ -279,11 +283,12 @@ os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
-def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(tmp_path: Path) -> None:
+def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(
+    notices: Notices, tmp_path: Path
+) -> None:
     for start in range(2):
         with coordinator(tmp_path, METHOD, workers=1, rounds=1 + start, linger_s=0.0) as address:
             command = [sys.executable, "-c", TWO_RANKS, address, str(tmp_path), str(start)]
             subprocess.run(command, check=True)
-    told: list[str] = []
-    state_of(data=Holder()).load(tmp_path / "worker-000/round-000002", told.append)
-    assert "'data'" in told[-1] and "from 2 to 1" in told[-1]
+    state_of(data=Holder()).load(tmp_path / "worker-000/round-000002")
+    assert "'data'" in notices.problems[-1] and "from 2 to 1" in notices.problems[-1]

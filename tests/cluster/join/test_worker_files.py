@@ -19,6 +19,7 @@ from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.storage.journal import Journal
 from gossamer.report.run_folder import RunFolder
 from harnesses.joining import coordinator
+from harnesses.notices import Notices, noticed
 
 
 def tied() -> nn.Module:
@@ -147,7 +148,7 @@ def test_a_model_that_cannot_save_itself_is_saved_all_the_same(
         model.fails = fails
         return model
 
-    with pytest.warns(UserWarning, match="a trial of") if fails else nullcontext():
+    with noticed("model_not_savable", match="a trial of") if fails else nullcontext():
         model = one_run(tmp_path, 1, str(tmp_path / "out"), make=make)
     file = tmp_path / "out/worker-000/model" / f"{'model' if fails else 'own'}.safetensors"
     assert torch.equal(load_file(file)["0.weight"], model[0].weight)
@@ -179,23 +180,21 @@ def test_a_worker_that_comes_back_goes_on_with_its_rounds(
         assert row["time_s"] == times[-1] and row["bytes_sent"] == 0
 
 
-def test_a_journal_goes_on_whatever_a_message_holds(tmp_path: Path) -> None:
+def test_a_journal_goes_on_whatever_a_message_holds(notices: Notices, tmp_path: Path) -> None:
     """U+2028 ends a line of text, and not one of JSON."""
-    told: list[str] = []
     for _ in range(2):  # the second reads what the first wrote
-        journal = Journal(tmp_path, {}, told.append)
+        journal = Journal(tmp_path, {})
         journal.on_event("joined", {"round": 0})
         journal.on_event("warning", {"message": "one\u2028two"})
-    assert told == []
+    assert notices.problems == []
 
 
-def test_a_journal_that_cannot_be_written_is_said_once(tmp_path: Path) -> None:
-    told: list[str] = []
+def test_a_journal_that_cannot_be_written_is_said_once(notices: Notices, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    journal = Journal(tmp_path / "file/worker-000", {}, told.append)
+    journal = Journal(tmp_path / "file/worker-000", {})
     fields: dict[str, Any] = {"message": "before it has a state"}
     journal.on_event("warning", fields)
-    assert told == []
+    assert notices.problems == []
     for _ in range(2):
         journal.on_event("joined", {"round": 3})
-    assert len(told) == 1 and "the run continues without it" in told[0]
+    assert len(notices.problems) == 1 and "the run continues without it" in notices.problems[0]

@@ -28,7 +28,6 @@ from harnesses.joining import PATIENCE_S, coordinator
 
 NUM_TENSORS = 6
 # A worker warns by its own clock, which the tests do not hold.
-pytestmark = pytest.mark.filterwarnings("ignore:this worker has made no progress")
 
 
 @pytest.fixture(autouse=True)

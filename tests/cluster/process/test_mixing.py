@@ -19,6 +19,7 @@ from gossamer.report.outcomes import row_of
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.simulate import simulate
 from harnesses.joining import coordinator, own_worker
+from harnesses.notices import noticed
 from harnesses.processes import PATIENCE_S, Cluster
 from harnesses.programs import make_job
 
@@ -123,7 +124,7 @@ def test_own_loops_that_never_mixed_write_their_results_and_raise(tmp_path: Path
     with (
         coordinator(tmp_path, method, workers=2, rounds=3) as address,
         ThreadPoolExecutor(2) as threads,
-        pytest.warns(UserWarning),  # of each refusal and failure
+        noticed("failed_exchanges"),
     ):
         loops = [
             threads.submit(own_worker, address, method, lambda: 9, worker=w, folder=tmp_path)

@@ -26,8 +26,6 @@ from gossamer.utils import checkpoint_folders
 from harnesses.checkpoints import trained
 from harnesses.joining import PATIENCE_S, Seen, coordinator, train
 
-pytestmark = pytest.mark.filterwarnings("ignore:(training waits|round . is being saved)")
-
 
 class Worker:
     """A loop with `gm.join`, whose model counts as large, and whose disk the test can hold."""

@@ -18,6 +18,7 @@ from gossamer.cluster.relay.protocol import Server, ServerAway, TunnelSettings
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed
+from harnesses.notices import Notices
 from harnesses.ports import reserve_port
 from harnesses.relays import Proxy, http_proxy, relayed_sites
 from harnesses.transports import run
@@ -53,7 +54,9 @@ def is_in_chunks(ends: list[GrpcTransport]) -> bool:
     return any(route.chunks_until for end in ends for route in end.routes)
 
 
-def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(certs: Path) -> None:
+def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(
+    notices: Notices, certs: Path
+) -> None:
     async def main() -> None:
         async with relayed_sites(certs) as sites:
             ends = [await sites.add(), await sites.add_closed(), await sites.add_closed()]
@@ -66,8 +69,8 @@ def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(certs: Path
                 (1, 2): "relayed",
                 (2, 1): "relayed",
             }
-            assert not is_in_chunks(ends), sites.warnings
-            assert sorted(line.partition(" is ")[0] for line in sites.warnings) == [
+            assert not is_in_chunks(ends), notices.problems
+            assert sorted(line.partition(" is ")[0] for line in notices.problems) == [
                 "worker 1",
                 "worker 2",
             ]
@@ -152,7 +155,9 @@ def test_a_proxy_that_ends_long_connections_loses_nothing(certs: Path) -> None:
     run(main())
 
 
-def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(certs: Path) -> None:
+def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(
+    notices: Notices, certs: Path
+) -> None:
     async def main() -> None:
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             far = await asyncio.open_connection("127.0.0.1", inner_port)
@@ -167,19 +172,23 @@ def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(certs: 
             await exchange([behind, other])
             assert set(paths([behind, other]).values()) == {"tunnel"}
             assert not is_in_chunks([behind, other])
-            assert ["data ports of peers cannot be dialled" in w for w in sites.warnings] == [True]
+            assert ["data ports of peers cannot be dialled" in w for w in notices.problems] == [
+                True
+            ]
         router.close()
 
     run(main())
 
 
-async def test_workers_that_were_given_one_port_use_tunnels_without_a_warning(certs: Path) -> None:
+async def test_workers_that_were_given_one_port_use_tunnels_without_a_warning(
+    notices: Notices, certs: Path
+) -> None:
     async with relayed_sites(certs) as sites:
         ends = [await sites.add(one_port=reserve_port()) for _ in range(2)]
         await exchange(ends)
         assert [end.data_address for end in ends] == sites.addresses
         assert set(paths(ends).values()) == {"tunnel"}
-        assert not is_in_chunks(ends) and not sites.warnings
+        assert not is_in_chunks(ends) and not notices.problems
 
 
 def test_another_member_at_a_private_address_is_not_taken_for_the_peer(certs: Path) -> None:

@@ -26,6 +26,7 @@ from gossamer.membership.protocol import Entry
 from gossamer.methods import build_method
 from gossamer.utils.checkpoint_folders import FolderLock, read_sealed
 from harnesses.checkpoints import JOB, RUN, names, save, trained
+from harnesses.notices import Notices
 
 
 def flip(path: Path, bit: int) -> None:
@@ -36,16 +37,20 @@ def flip(path: Path, bit: int) -> None:
 
 @pytest.mark.parametrize("name", ["state.json", "worker.safetensors"])
 def test_whichever_bit_is_flipped_the_checkpoint_is_left_out_and_named(
-    tmp_path: Path, name: str
+    notices: Notices, tmp_path: Path, name: str
 ) -> None:
     save(tmp_path, 1, 2)
     path = tmp_path / "round-000002" / name
     for bit in range(0, 8 * path.stat().st_size, 37):
         flip(path, bit)
-        told: list[str] = []
-        checkpoints = WorkerCheckpoints(tmp_path, warn=told.append)
+        notices.records.clear()
+        checkpoints = WorkerCheckpoints(tmp_path)
         assert checkpoints.numbers() == (1,), bit
-        assert checkpoints.numbers() == (1,) and len(told) == 1 and str(path) in told[0]
+        assert (
+            checkpoints.numbers() == (1,)
+            and len(notices.problems) == 1
+            and str(path) in notices.problems[0]
+        )
         flip(path, bit)
     assert WorkerCheckpoints(tmp_path).numbers() == (1, 2)
 
@@ -59,12 +64,13 @@ def test_an_empty_or_missing_file_is_damage_too(tmp_path: Path, name: str) -> No
     assert checkpoints.offer() == (RUN, 0, (1,), ())
 
 
-def test_a_checkpoint_without_its_state_file_is_named_when_it_is_removed(tmp_path: Path) -> None:
+def test_a_checkpoint_without_its_state_file_is_named_when_it_is_removed(
+    notices: Notices, tmp_path: Path
+) -> None:
     save(tmp_path, 1, 2).release()
     (tmp_path / "round-000002/state.json").unlink()
-    told: list[str] = []
-    WorkerCheckpoints(tmp_path, RUN, warn=told.append).sweep()
-    assert len(told) == 1 and "round-000002 has no state.json" in told[0]
+    WorkerCheckpoints(tmp_path, RUN).sweep()
+    assert len(notices.problems) == 1 and "round-000002 has no state.json" in notices.problems[0]
 
 
 def test_a_damaged_checkpoint_is_not_exported(tmp_path: Path) -> None:

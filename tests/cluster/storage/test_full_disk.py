@@ -41,6 +41,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import LOCK
+from harnesses.notices import Notices
 from harnesses.processes import Cluster
 
 
@@ -66,10 +67,10 @@ def trained(job: Job) -> tuple[Engine, Replica, MethodState]:
     return engine, replica, job.method.init(replica)
 
 
-def saver_in(folder: Path, warn: Callable[[str], None]) -> Saver:
+def saver_in(folder: Path) -> Saver:
     progress = ProcessProgress()
     in_thread = partial(asyncio.to_thread, progress.run)
-    return Saver(WorkerCheckpoints(folder, "1" * 32), progress, in_thread=in_thread, warn=warn)
+    return Saver(WorkerCheckpoints(folder, "1" * 32), progress, in_thread=in_thread)
 
 
 def names(folder: Path) -> list[str]:
@@ -163,17 +164,18 @@ def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
 
 
 async def test_training_goes_on_while_a_disk_is_full_for_a_while(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[str] = []
     _, replica, state = trained(job_of(TinyMLP(num_hidden=500)))
     take = partial(Snapshot.of_worker, replica, state)
-    saver = saver_in(tmp_path, told.append)
+    saver = saver_in(tmp_path)
     with no_room_beyond(100):
         await saver.save(take)
         await saver.save_in_background(take, workers_here=1)
         await saver.finish()
-    assert len(told) == 2 and all("cannot write checkpoint" in message for message in told)
+    assert len(notices.problems) == 2 and all(
+        "cannot write checkpoint" in message for message in notices.problems
+    )
     await saver.save(take)
     assert WorkerCheckpoints(tmp_path).numbers() == (0,)
     with no_room_beyond(100):
@@ -190,7 +192,7 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     _, replica, state = trained(job)
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
-        process._saver = saver_in(tmp_path, lambda _: None)
+        process._saver = saver_in(tmp_path)
         process._replica, process._in_method = replica, True
         state.rounds_completed = process.progress.rounds_completed = job.checkpoint_every
         with no_room_beyond(100) if is_full else nullcontext():
@@ -198,14 +200,13 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
         assert process.end_after_round() == is_full
 
 
-def test_a_journal_goes_on_when_the_disk_has_room_again(tmp_path: Path) -> None:
-    told: list[str] = []
-    journal = Journal(tmp_path, {}, told.append)
+def test_a_journal_goes_on_when_the_disk_has_room_again(notices: Notices, tmp_path: Path) -> None:
+    journal = Journal(tmp_path, {})
     journal.on_event("joined", {"round": 0})
     with no_room_beyond((tmp_path / "metrics.jsonl").stat().st_size + 9):
         for _ in range(2):
             journal.on_event("warning", {"message": "not written"})
-    assert len(told) == 1
+    assert len(notices.problems) == 1
     journal.on_event("warning", {"message": "written"})
     kinds = [event["kind"] for event in RunFolder(tmp_path).events()]
     assert kinds == ["start", "joined", "warning"]

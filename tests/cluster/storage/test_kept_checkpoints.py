@@ -16,6 +16,7 @@ from gossamer.membership.lineage import Retention, series_of
 from gossamer.membership.protocol import Rollback
 from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses.checkpoints import RUN, trained
+from harnesses.notices import Notices
 
 BACK = Rollback(
     generation=9, from_round=3, to_round=1, workers=(0,), skip_data=False, skipped_steps=0
@@ -44,7 +45,7 @@ def syncer_in(root: Path, generation: int = 0) -> tuple[SyncerCheckpoints, Synce
     merges = SyncerCheckpoints(root, RUN)
     merges.generation = generation
     merges.sweep()
-    return merges, SyncerRounds(merges, print)
+    return merges, SyncerRounds(merges)
 
 
 def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None:
@@ -58,7 +59,7 @@ def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None
 
 def test_a_round_that_gains_a_learner_after_its_copy_is_copied_again(tmp_path: Path) -> None:
     merges, rounds = syncer_in(tmp_path / "here")
-    copy = UrlCopy(Home(merges.root, f"file://{tmp_path}/there"), stem=rounds.stem, warn=print)
+    copy = UrlCopy(Home(merges.root, f"file://{tmp_path}/there"), stem=rounds.stem)
     for passes in ([(0, 1)], [(1, 1), (0, 2)]):
         for learner, done in passes:
             merges.save(trained(0)[1])
@@ -103,12 +104,12 @@ def test_a_syncer_that_is_killed_at_any_rename_still_goes_back(tmp_path: Path) -
 
 @pytest.mark.parametrize(("rounds", "facts"), [(0, []), (1, ["after round 1"]), (2, ["state="])])
 def test_a_program_that_cannot_skip_its_data_is_warned(
-    tmp_path: Path, rounds: int, facts: list[str]
+    notices: Notices, tmp_path: Path, rounds: int, facts: list[str]
 ) -> None:
-    checkpoints, said = WorkerCheckpoints(tmp_path, RUN), []
+    checkpoints = WorkerCheckpoints(tmp_path, RUN)
     for completed in range(rounds):
         checkpoints.save(*trained(completed + 1))
     rollbacks = [BACK.model_copy(update={"skip_data": True})]
     checkpoints.abandon(rollbacks)
-    Keeper(checkpoints, None, lambda _, told: said.append(told["message"])).skipped_to(rollbacks)
-    assert all(fact in line for fact, line in zip(facts, said, strict=True))
+    Keeper(checkpoints, None, print).skipped_to(rollbacks)
+    assert all(fact in line for fact, line in zip(facts, notices.problems, strict=True))

@@ -14,6 +14,7 @@ from gossamer.cluster.storage import remote
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.checkpoints import save
+from harnesses.notices import Notices
 from harnesses.url_copies import copy_now, copy_of
 
 
@@ -45,39 +46,41 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     s3_backends["123456789012"]["aws"].reset()
 
 
-def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(s3: Any, tmp_path: Path) -> None:
-    told: list[str] = []
+def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(
+    notices: Notices, s3: Any, tmp_path: Path
+) -> None:
     s3.pipe("bucket/run/round-000002/worker.safetensors", b"its state.json never came")
     for key in ("run/round-000002/more.safetensors", "run-of-another/file"):
         s3.call_s3("create_multipart_upload", Bucket="bucket", Key=key)
     for rounds in (3, 4, 5):
         save(tmp_path / "here", rounds)
-        copy_now(copy_of(tmp_path / "here", "s3://bucket/run", told))
+        copy_now(copy_of(tmp_path / "here", "s3://bucket/run"))
     assert s3.ls("bucket/run") == ["bucket/run/round-000004", "bucket/run/round-000005"]
     uploads = s3.list_multipart_uploads("bucket")
     assert [upload["Key"] for upload in uploads] == ["run-of-another/file"]
-    copy_of(tmp_path / "new", "s3://bucket/run", told).bring_back(is_needed=True)
-    assert list(complete(tmp_path / "new")) == [5] and told == []
+    copy_of(tmp_path / "new", "s3://bucket/run").bring_back(is_needed=True)
+    assert list(complete(tmp_path / "new")) == [5] and notices.problems == []
 
 
 @pytest.mark.parametrize("url", ["s3://bukcet/run", "s3://bukcet"])
-def test_a_mistyped_bucket_is_refused_and_not_created(s3: Any, tmp_path: Path, url: str) -> None:
-    told: list[str] = []
-    copy_of(tmp_path, "s3://bucket/new", told).bring_back(is_needed=True)
-    copy = copy_of(tmp_path, url, told)
+def test_a_mistyped_bucket_is_refused_and_not_created(
+    notices: Notices, s3: Any, tmp_path: Path, url: str
+) -> None:
+    copy_of(tmp_path, "s3://bucket/new").bring_back(is_needed=True)
+    copy = copy_of(tmp_path, url)
     with pytest.raises(ConfigError, match="there is no bucket 'bukcet'"):
         copy.bring_back(is_needed=False)
     save(tmp_path, 1)
     copy_now(copy)
-    assert s3.ls("") == ["bucket"] and len(told) == 1
+    assert s3.ls("") == ["bucket"] and len(notices.problems) == 1
 
 
 def test_a_refused_request_is_not_taken_for_an_empty_bucket(
     s3: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(tmp_path / "here", 1)
-    copy_now(copy_of(tmp_path / "here", "s3://bucket/run", []))
+    copy_now(copy_of(tmp_path / "here", "s3://bucket/run"))
     with monkeypatch.context() as patched:
         patched.setattr("moto.settings.INITIAL_NO_AUTH_ACTION_COUNT", 0)  # it checks keys now
         with pytest.raises(CheckpointError, match=r"cannot read s3://bucket/run \(Permission"):
-            copy_of(tmp_path / "new", "s3://bucket/run", []).bring_back(is_needed=True)
+            copy_of(tmp_path / "new", "s3://bucket/run").bring_back(is_needed=True)

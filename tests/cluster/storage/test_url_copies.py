@@ -22,11 +22,13 @@ from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.utils.files import refuse_url
 from harnesses.checkpoints import save as save_rounds
 from harnesses.joining import coordinator
 from harnesses.loops import fork, wait_until
+from harnesses.notices import Notices
 from harnesses.url_copies import copy_now, copy_of
 
 
@@ -131,42 +133,44 @@ def server() -> type[Server]:
     return Empty
 
 
-def test_the_newest_whole_checkpoint_comes_back(tmp_path: Path, save: Save) -> None:
-    there, told = tmp_path / "there", list[str]()
+def test_the_newest_whole_checkpoint_comes_back(
+    notices: Notices, tmp_path: Path, save: Save
+) -> None:
+    there = tmp_path / "there"
     url = f"file://{there}"
     for number in (3, 4, 5):
         save(number)
         (tmp_path / "here/summary.json").write_text(str(number))
-        copy_now(copy_of(tmp_path / "here", url, told))
+        copy_now(copy_of(tmp_path / "here", url))
     assert list(complete(there)) == [4, 5] and (there / "summary.json").read_text() == "5"
     (there / "round-000005/worker.safetensors").write_bytes(b"torn")
     new = tmp_path / "new"
-    copy_of(new, url, told).bring_back(is_needed=True)
+    copy_of(new, url).bring_back(is_needed=True)
     assert list(complete(new)) == [4]
-    assert len(told) == 1 and "trying an older checkpoint" in told[0]
+    assert len(notices.problems) == 1 and "trying an older checkpoint" in notices.problems[0]
     assert [path.name for path in new.iterdir()] == ["round-000004"]
 
 
-def test_a_damaged_checkpoint_is_replaced_by_its_copy(tmp_path: Path) -> None:
-    there, told = f"file://{tmp_path}/there", list[str]()
+def test_a_damaged_checkpoint_is_replaced_by_its_copy(notices: Notices, tmp_path: Path) -> None:
+    there = f"file://{tmp_path}/there"
     here = tmp_path / "here"
     save_rounds(here, 5)
-    copy_now(copy_of(here, there, told))
+    copy_now(copy_of(here, there))
     (here / "round-000005/worker.safetensors").write_bytes(b"torn")
-    checkpoints = WorkerCheckpoints(here, warn=told.append)
-    copy_of(here, there, told).bring_back(is_needed=True, damaged=checkpoints.damaged())
+    checkpoints = WorkerCheckpoints(here)
+    copy_of(here, there).bring_back(is_needed=True, damaged=checkpoints.damaged())
     assert checkpoints.numbers() == (5,)
-    assert len(told) == 1 and "damaged" in told[0]
+    assert len(notices.problems) == 1 and "damaged" in notices.problems[0]
 
 
 def test_the_last_copy_is_tried_again(
-    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has the trained model, and the machine may vanish with its disk."""
     monkeypatch.setattr(remote, "LAST_PAUSES_S", (0.0, 0.0))
-    there, told = tmp_path / "there", list[str]()
+    there = tmp_path / "there"
     save(1)
-    copy = copy_of(tmp_path / "here", f"file://{there}", told)
+    copy = copy_of(tmp_path / "here", f"file://{there}")
     put, faults = copy._store.put, [RuntimeError("busy"), RuntimeError("busy")]
 
     def fail_at_first(path: Path, name: str) -> None:
@@ -176,44 +180,50 @@ def test_the_last_copy_is_tried_again(
 
     monkeypatch.setattr(copy._store, "put", fail_at_first)
     copy_now(copy)
-    assert list(complete(there)) == [1] and len(told) == 2
+    assert list(complete(there)) == [1] and len(notices.problems) == 2
 
 
 def test_a_url_that_fails_is_said_and_ends_nothing(
-    tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
+    notices: Notices,
+    tmp_path: Path,
+    save: Save,
+    server: type[Server],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
-    told: list[str] = []
     (tmp_path / "file").touch()
     save(1)
-    copy = copy_of(tmp_path / "here", f"file://{tmp_path}/file/below", told)
+    copy = copy_of(tmp_path / "here", f"file://{tmp_path}/file/below")
     copy_now(copy)
-    assert len(told) == 1 and "the run continues" in told[0]
-    gone = copy_of(tmp_path / "here", "server://host/run", told)
+    assert len(notices.problems) == 1 and "the run continues" in notices.problems[0]
+    gone = copy_of(tmp_path / "here", "server://host/run")
     server.is_down = True
     gone.bring_back(is_needed=False)
-    assert len(told) == 2 and "cannot read server://host/run" in told[1]
+    assert len(notices.problems) == 2 and "cannot read server://host/run" in notices.problems[1]
     with pytest.raises(CheckpointError, match="start again from the beginning; try again, or"):
         gone.bring_back(is_needed=True)
 
 
 def test_a_broken_connection_is_opened_again(
-    tmp_path: Path, save: Save, server: type[Server], monkeypatch: pytest.MonkeyPatch
+    notices: Notices,
+    tmp_path: Path,
+    save: Save,
+    server: type[Server],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
-    told: list[str] = []
-    copy = copy_of(tmp_path / "here", "server://host/run", told)
+    copy = copy_of(tmp_path / "here", "server://host/run")
     save(1)
     server.num_breaks += 1
     copy_now(copy)
-    assert "/run/round-000001/state.json" in server.store and told == []
+    assert "/run/round-000001/state.json" in server.store and notices.problems == []
 
 
 def test_a_copy_that_failed_half_way_is_completed(
     tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, sent = tmp_path / "there", list[str]()
-    copy = copy_of(tmp_path / "here", f"file://{there}", [])
+    copy = copy_of(tmp_path / "here", f"file://{there}")
     put = copy._store.put
 
     def fail_second(path: Path, name: str) -> None:
@@ -230,19 +240,19 @@ def test_a_copy_that_failed_half_way_is_completed(
 
 
 def test_a_checkpoint_of_an_unknown_version_stays_at_the_url(
-    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
-    there, told = tmp_path / "there", list[str]()
+    there = tmp_path / "there"
     state = there / "round-000001/state.json"
     state.parent.mkdir(parents=True)
     state.write_text('{"schema_version": 99}')
-    copy = copy_of(tmp_path / "here", f"file://{there}", told)
+    copy = copy_of(tmp_path / "here", f"file://{there}")
     with pytest.raises(UnknownVersion):
         copy.bring_back(is_needed=False)
     save(1)
     copy_now(copy)
-    assert state.read_text() == '{"schema_version": 99}' and "has schema 99" in told[0]
+    assert state.read_text() == '{"schema_version": 99}' and "has schema 99" in notices.problems[0]
 
 
 @pytest.mark.parametrize(
@@ -255,21 +265,25 @@ def test_a_checkpoint_of_an_unknown_version_stays_at_the_url(
     ],
 )
 def test_secrets_in_a_url_are_not_printed_or_stored(
-    url: str, server: type[Server], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices,
+    url: str,
+    server: type[Server],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(remote, "LAST_PAUSES_S", ())
-    home, told = Home.of(url).below("worker-000", run_id="0"), list[str]()
+    home = Home.of(url).below("worker-000", run_id="0")
     assert urlsplit(home.url).path == "/run/worker-000"
-    copy = UrlCopy(home, stem="round-", warn=told.append)
+    copy = UrlCopy(home, stem="round-")
     server.is_down = True
     with pytest.raises(CheckpointError) as unread:
         copy.bring_back(is_needed=True)
     copy_now(copy)
     with pytest.raises(ConfigError) as refused:
         refuse_url(Path(url))
-    texts = [*told, repr(home), *format_exception(unread.value), str(refused.value)]
-    assert "lost server://" in told[0] and not re.search("hun|ter[2%]", "".join(texts))
+    texts = [*notices.problems, repr(home), *format_exception(unread.value), str(refused.value)]
+    assert "lost server://" in notices.problems[0] and not re.search("hun|ter[2%]", "".join(texts))
 
 
 def test_s3_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,20 +296,20 @@ def test_s3_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyP
 
 
 def test_a_url_that_does_not_answer_is_told_of(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, found = list[str](), Event()
-    copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there", told)
+    found = Event()
+    copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there")
     monkeypatch.setattr(remote, "WARN_EVERY_S", 0.01)
     monkeypatch.setattr(copy, "_fetch", lambda _: found.wait(20))
 
-    def warn(text: str) -> None:
-        told.append(text)
+    def warn(code: str, text: str) -> None:
+        notify(code, text)
         found.set()
 
-    monkeypatch.setattr(copy, "_warn", warn)
+    monkeypatch.setattr("gossamer.cluster.storage.remote.notify", warn)
     copy.bring_back(is_needed=True)
-    assert "still reading file://" in told[0]
+    assert "still reading file://" in notices.problems[0]
 
 
 @pytest.mark.parametrize(

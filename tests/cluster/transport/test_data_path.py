@@ -35,6 +35,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, LinkFailed, PayloadCorrupt, PayloadNotFinite
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
+from harnesses.notices import Notices
 from harnesses.ports import reserve_port
 from harnesses.transports import RUN, connected
 
@@ -188,11 +189,12 @@ async def test_a_cancelled_payload_that_is_overwritten_is_withdrawn_and_not_corr
 
 
 @pytest.mark.parametrize("is_one_port", [False, True])
-async def test_a_chosen_data_port_is_used_without_a_warning(is_one_port: bool) -> None:
+async def test_a_chosen_data_port_is_used_without_a_warning(
+    notices: Notices, is_one_port: bool
+) -> None:
     own = reserve_port(2)
     chosen = own if is_one_port else own + 1
-    warnings: list[str] = []
-    async with connected(warn=warnings.append) as (first, _):
+    async with connected() as (first, _):
         for _ in range(2):  # a restarted worker gets it again
             peer = GrpcTransport(
                 2, RUN, listen=f"127.0.0.1:{own}", credentials=None, data_port=chosen
@@ -204,18 +206,17 @@ async def test_a_chosen_data_port_is_used_without_a_warning(is_one_port: bool) -
             await first.send(2, TAG, LARGE).delivered()
             assert peer.data_address == (None if is_one_port else f"127.0.0.1:{chosen}")
             await peer.close(0.0)
-    assert not warnings
+    assert not notices.problems
 
 
-async def test_a_closed_data_port_costs_one_attempt_and_one_warning() -> None:
+async def test_a_closed_data_port_costs_one_attempt_and_one_warning(notices: Notices) -> None:
     dialled: list[str] = []
-    warnings: list[str] = []
 
     def firewall(address: str, timeout_s: float) -> socket.socket:
         dialled.append(address)
         raise TimeoutError("timed out")
 
-    async with connected(dial=firewall, warn=warnings.append) as (first, second):
+    async with connected(dial=firewall) as (first, second):
         first.post(1, "update", LARGE, step=1)
         first.send(1, TAG, LARGE)
         assert same_bits(await second.recv(0, TAG, PATIENCE_S), LARGE)
@@ -226,13 +227,13 @@ async def test_a_closed_data_port_costs_one_attempt_and_one_warning() -> None:
         await first.send(1, Tag("mix1", 1), LARGE).delivered()
         assert not dialled
         assert second.inbox.untaken_bytes(0) == LARGE.nbytes
-    (warning,) = warnings
+    (warning,) = notices.problems
     assert f"worker 0 cannot reach the data port of worker 1 ({second.data_address}" in warning
 
 
 async def test_a_data_port_that_closes_halfway_loses_no_message() -> None:
     payload = numbers(25_000)
-    async with through_links(rate=400_000, warn=lambda _: None) as (first, second, _, data):
+    async with through_links(rate=400_000) as (first, second, _, data):
         transfer = first.send(1, TAG, payload)
         await until(lambda: second.inbox.knows_of(0, TAG))
         data.reset()
@@ -240,8 +241,7 @@ async def test_a_data_port_that_closes_halfway_loses_no_message() -> None:
         await transfer.delivered()
 
 
-async def test_a_worker_behind_a_forwarded_port_opens_no_other() -> None:
-    warnings: list[str] = []
+async def test_a_worker_behind_a_forwarded_port_opens_no_other(notices: Notices) -> None:
     forwarder = CuttableLink("")
     advertised = await forwarder.open()
     ends = [
@@ -251,7 +251,6 @@ async def test_a_worker_behind_a_forwarded_port_opens_no_other() -> None:
             listen="127.0.0.1:0",
             credentials=None,
             advertise=None if worker else advertised,
-            warn=warnings.append,
         )
         for worker in range(2)
     ]
@@ -261,14 +260,14 @@ async def test_a_worker_behind_a_forwarded_port_opens_no_other() -> None:
     await ends[1].send(0, TAG, LARGE).delivered()
     assert same_bits(await ends[0].recv(1, TAG, PATIENCE_S), LARGE)
     assert ends[0].data_address is None
-    assert len(warnings) == 1 and advertised in warnings[0]
+    assert len(notices.problems) == 1 and advertised in notices.problems[0]
     await asyncio.gather(*(end.close(0.0) for end in ends), forwarder.close())
 
 
 async def test_without_certificates_no_other_machine_is_dialled(
+    notices: Notices,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    warnings: list[str] = []
     monkeypatch.setattr(DataPath, "_hosts", lambda _: ("127.0.0.1", "elsewhere.invalid"))
     dialled: list[str] = []
 
@@ -276,9 +275,9 @@ async def test_without_certificates_no_other_machine_is_dialled(
         dialled.append(address)
         raise ConnectionRefusedError
 
-    async with connected(dial=dial, warn=warnings.append) as (first, _):
+    async with connected(dial=dial) as (first, _):
         await first.send(1, TAG, LARGE).delivered()
-    assert not dialled and "without certificates" in warnings[0]
+    assert not dialled and "without certificates" in notices.problems[0]
 
 
 async def test_damaged_and_infinite_values_fail_at_both_ends(

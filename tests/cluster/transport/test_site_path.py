@@ -29,6 +29,7 @@ from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite, RunFailed
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
 from gossamer.testing.harness import numbers, same_bits
+from harnesses.notices import Notices
 from harnesses.ports import reserve_port
 from harnesses.shard_groups import shard_groups, sharded
 
@@ -45,7 +46,6 @@ class Worker:
 
     groups: list[ShardGroup]
     copier: Copier
-    warnings: list[str] = field(default_factory=list)
     transport: GrpcTransport = field(init=False)
 
     def vector(self, values: Tensor = VALUES) -> Tensor:
@@ -76,7 +76,6 @@ async def workers(
                 limits=limits,
                 copier=worker.copier,
                 ranks=groups[0] if groups else None,
-                warn=worker.warnings.append,
                 **{"listen": "127.0.0.1:0", **options},
             )
             everybody.append(worker)
@@ -110,7 +109,7 @@ def certs(tmp_path: Path) -> Path:
 
 
 async def test_payloads_go_from_rank_to_rank_between_sites_of_any_size(
-    certs: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr("gossamer.cluster.transport.chunked.chunk_of")
     monkeypatch.setattr("gossamer.cluster.transport.copier.gathered", pytest.fail)
@@ -126,7 +125,7 @@ async def test_payloads_go_from_rank_to_rank_between_sites_of_any_size(
                 if len(sender.groups) == len(receiver.groups):
                     assert received.placement == payload.placement
         await until(lambda: all(worker.holds_no_transfer() for worker in everybody))
-        assert not any(worker.warnings for worker in everybody)
+        assert not notices.problems
 
 
 async def test_letters_small_payloads_and_those_of_one_rank_arrive() -> None:
@@ -184,7 +183,7 @@ async def test_a_cancelled_payload_may_be_overwritten_before_the_ranks_know(
 
 @pytest.mark.parametrize("lack", ["a port", "a certificate", "an address"])
 async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
-    lack: str, certs: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, lack: str, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with workers(2, 1, certs=certs) as (site, single):
         if lack == "a certificate":
@@ -197,15 +196,15 @@ async def test_a_site_whose_other_ranks_lack_something_works_through_its_first(
             tag = TAG._replace(step=step)
             assert same_bits(await passed(site, single, site.vector(), tag), VALUES)
             assert same_bits(await passed(single, site, VALUES, tag), VALUES)
-        (warning,) = site.warnings
+        (warning,) = (text for text in notices.problems if "ranks of this site" in text)
         cause = {"a port": "firewall", "a certificate": "ca.pem", "an address": "several machines"}
         assert cause[lack] in warning and "site's rank 0" in warning
-        assert [cause[lack] in each for each in single.warnings] == [True]
+        assert [cause[lack] in each for each in notices.problems] == [True] * 2
         assert site.transport.counters.retries == single.transport.counters.retries == 1
 
 
 async def test_a_rank_on_another_machine_listens_where_its_peers_are(
-    certs: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 0 listens at all addresses, which says nothing about another machine's."""
     asked: list[str] = []
@@ -218,7 +217,7 @@ async def test_a_rank_on_another_machine_listens_where_its_peers_are(
     monkeypatch.setattr(ranks, "own_host_towards", own_host)
     async with workers(2, 1, certs=certs, listen="0.0.0.0:0") as (site, single):
         assert same_bits(gathered(await passed(single, site, VALUES)), VALUES)
-        assert asked == ["127.0.0.1"] and not site.warnings
+        assert asked == ["127.0.0.1"] and not notices.problems
 
 
 async def test_each_rank_copies_its_part_from_its_device_once_and_to_its_device(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Container
 from typing import Any, TypeVar
 
@@ -22,9 +21,8 @@ from gossamer.membership.protocol import (
     decode,
 )
 from gossamer.membership.spec import EventRefused, RunSpec
+from gossamer.notices import notify
 from gossamer.utils.fingerprint import fingerprint, first_difference
-
-_log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
 
@@ -46,7 +44,7 @@ def refusal(error: EventRefused, context: Any) -> Refusal:
     A protocol mismatch is logged here as well, as this host may be the one to update.
     """
     if error.code == "protocol":
-        _log.warning("a process at %s is refused: %s", context.peer(), error)
+        notify("process_refused", f"a process at {context.peer()} is refused: {error}")
     return Refusal(code=error.code, message=str(error), permanent=error.permanent)
 
 

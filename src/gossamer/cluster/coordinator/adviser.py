@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from gossamer.cluster.coordinator.same_batches import SameBatches
 from gossamer.membership.protocol import EarlyLosses, ModelSize, Report, RoundSums
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
+from gossamer.notices import notify
 from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
 
 PERIOD_LEAST_S = 2.0
@@ -23,13 +24,10 @@ class Adviser:
         lines: all that it has said.
     """
 
-    def __init__(
-        self, method: Method | None, num_workers: int, warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, method: Method | None, num_workers: int) -> None:
         self._watch: BottleneckWatch | None = None
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
-        self._warn = warn
         self._same_batches = SameBatches()
         self._sums: dict[int, RoundSums] = {}
         self._size: ModelSize | None = None
@@ -44,7 +42,7 @@ class Adviser:
         """Warn if a worker's first losses are those of another."""
         if line := self._same_batches.warning(early.worker, early.losses):
             self.lines += (line,)
-            self._warn(line)
+            notify("advice", line)
 
     def look(self, records: Sequence[MemberRecord]) -> None:
         """Warn of the bottlenecks that have become certain."""
@@ -59,4 +57,4 @@ class Adviser:
         sums = {worker: self._sums[worker] for worker in running if worker in self._sums}
         for line in self._watch.look(sums, rates, self._size):
             self.lines += (line,)
-            self._warn(line)
+            notify("advice", line)

@@ -72,6 +72,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
+from gossamer.notices import notify
 from gossamer.utils.fingerprint import canonical, fingerprint
 
 SERVICE = "gossamer.Coordinator"
@@ -157,7 +158,9 @@ class Client:
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
         self.connected = False
+        self._num_outages = 0
         self.outbox = Outbox()
+        self.before_leaving: Callable[[], None] = lambda: None  # may add to the outbox
         self.answer = Accepted(revision=0)  # to the newest report
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
@@ -410,6 +413,7 @@ class Client:
             effort=effort,
             kept=self.kept(),
         )
+        self.before_leaving()
         try:
             await self.send_events(_LAST_EVENTS_S)  # first, as the coordinator ends with its run
             async with asyncio.timeout(timeout_s):
@@ -516,7 +520,11 @@ class Client:
                     if refused_since_s is None:
                         refused_since_s = loop.time()
                         until = "" if timeout_s is None else f" for up to {timeout_s:g} s"
-                        _log.warning("%s; asking again%s", away.refusal.message, until)
+                        notify(
+                            "join_delayed",
+                            f"{away.refusal.message}; asking again{until}",
+                            severity="info",
+                        )
                     if timeout_s is not None and loop.time() - refused_since_s >= timeout_s:
                         raise JoinRefused(away.refusal.code, away.refusal.message) from None
                 await self._pause(None, failures)
@@ -581,10 +589,16 @@ class Client:
             self._quiet_until_s = now_s + _CUT_S
         elif self.connected or now_s >= (self._quiet_until_s or math.inf):
             self._quiet_until_s = None
-            _log.warning("the coordinator at %s is out of reach (%s)", self.address, why)
+            self._num_outages += 1  # named, as a repeated text would only be counted
+            why += f"; outage {self._num_outages}" * (self._num_outages > 1)
+            notify("coordinator_away", f"the coordinator at {self.address} is out of reach ({why})")
         elif self._away_since_s is None:
-            what = "no coordinator answers at %s (%s); it is waited for, up to %g s"
-            _log.warning(what, self.address, why, self._gives_up_s or AWAY_PATIENCE_S)
+            notify(
+                "waits_for_coordinator",
+                f"no coordinator answers at {self.address} ({why}); it is waited for, up to "
+                f"{self._gives_up_s or AWAY_PATIENCE_S:g} s",
+                severity="info",
+            )
         self.connected = False
         if self._away_since_s is None:
             self._away_since_s = asyncio.get_running_loop().time()
@@ -592,8 +606,8 @@ class Client:
     def _note_other_run(self, message: str) -> None:
         """Note that the coordinator does not hold this process's run, and log that once."""
         if not self._other_run:
-            what = "%s (%s); this process trains on without it if it can, and keeps asking"
-            _log.warning(what, message, self.address)
+            then = "this process trains on without it if it can, and keeps asking"
+            notify("other_run", f"{message} ({self.address}); {then}")
         self._other_run = message
         self.connected = False
         if self._away_since_s is None:
@@ -601,7 +615,11 @@ class Client:
 
     def _note_connected(self) -> None:
         if self._away_since_s is not None and self._quiet_until_s is None:
-            _log.warning("connected with the coordinator at %s", self.address)
+            notify(
+                "coordinator_connected",
+                f"connected with the coordinator at {self.address}",
+                severity="info",
+            )
         self._quiet_until_s = None
         self.connected = True
         self._other_run = ""

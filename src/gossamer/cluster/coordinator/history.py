@@ -27,12 +27,14 @@ from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, EventBatch, HistoryPage
 from gossamer.metrics import METRICS
+from gossamer.notices import Notice
 from gossamer.utils.files import to_json
 from gossamer.utils.thinning import thinned
 
 Row = dict[str, Any]
 
 INCIDENTS = ("lost", *TRAINING_INCIDENTS)
+CODES_MAX = 64  # of one process's problems; further ones are counted as "other"
 _NOBODY = -1  # the worker of the run's own events, in the tables
 _SUMMED = ("samples", "bytes_sent")
 # The figures whose highest (1) or lowest (-1) values survive thinning; for sites see `METRICS`.
@@ -94,6 +96,11 @@ class History:
     def incidents(self) -> list[Row]:
         """Return the newest incident of each kind and site, oldest first."""
         rows = [row for (kind, _), row in self._newest.items() if kind in INCIDENTS]
+        return sorted(rows, key=lambda row: row["at_s"])
+
+    def problems(self) -> list[Row]:
+        """Return the newest warning of each process and code, with its `count`, oldest first."""
+        rows = [row for (kind, _), row in self._newest.items() if kind.startswith("warning:")]
         return sorted(rows, key=lambda row: row["at_s"])
 
     def last_rounds(self, most: int) -> list[Row]:
@@ -158,7 +165,9 @@ class History:
                 row: Row = {**about, "kind": event.kind, "at_s": now_s - event.age_s}
                 if missing := event.number - number - 1:
                     text = f"the history lacks {missing} events of this process"
-                    self._insert(db, {**row, "kind": "warning", "message": text})
+                    self._insert(
+                        db, {**row, **Notice("history_gap", text).event()[1], "kind": "warning"}
+                    )
                 number = event.number
                 row = {**event.fields, **row}
                 self._insert(db, row)
@@ -218,10 +227,21 @@ class History:
         for row in written:
             self._listener(row)
 
+    def _counted(self, warning: Row) -> Row:
+        """Return a warning with the `count` of its process's warnings of that code so far."""
+        worker, code = warning.get("worker"), warning.get("code", "other")
+        counts = {r["code"]: r["count"] for r in self.problems() if r.get("worker") == worker}
+        if code not in counts and len(counts) >= CODES_MAX:
+            code = "other"
+        count = counts.get(code, 0) + (warning.get("repeats") or 1)
+        return {"severity": "warning", **warning, "code": code, "count": count}
+
     def _insert(self, db: sqlite3.Connection, row: Row) -> None:
+        if (kind := row["kind"]) == "warning":
+            row = self._counted(row)
+            kind = f"warning:{row['code']}"  # a series of its own, which no other crowds out
         document = to_json(row)
         row = json.loads(document)  # as after a restart: None for what is not finite
-        kind = row["kind"]
         series = kind, _NOBODY if row.get("worker") is None else row["worker"]
         index = db.execute(
             "INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)",

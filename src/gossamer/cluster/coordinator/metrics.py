@@ -86,6 +86,14 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
         if kind in INCIDENTS:
             counter.add_metric([kind, name(worker)], count)
     yield counter
+    labels = ["code", "severity", "site"]
+    counter = CounterMetricFamily("gossamer_problems", "Warnings and errors.", labels=labels)
+    age = GaugeMetricFamily("gossamer_problem_age_seconds", "Time since the last.", labels=labels)
+    for row in history.problems():
+        values = [row["code"], row["severity"], name(row.get("worker")) or "coordinator"]
+        counter.add_metric(values, row["count"])
+        age.add_metric(values, time.time() - row["at_s"])
+    yield from (counter, age)
 
 
 def _of_newest_rounds(latest: Mapping[str, Row]) -> Iterator[Metric]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
@@ -57,14 +58,18 @@ class _Collector:
         self._end_was_seen = run.ended.is_set()
         return run_metrics(run.membership, run.history, run.certificate_ends(), self._started_s)
 
-    async def wait_for_last_scrape(self, stop: asyncio.Event, say: Callable[[str], object]) -> None:
+    async def wait_for_last_scrape(self, stop: asyncio.Event) -> None:
         """Let a regular scraper see the end, or it would take the exit for a crash."""
         if len(self._scraped_s) < 2 or stop.is_set() or not self._run.ended.is_set():
             return
         first_s, *_, last_s = self._scraped_s
         until_s = last_s + min(last_s - first_s + 2.0, _LAST_SCRAPE_S)
         if not self._end_was_seen and (left_s := until_s - time.monotonic()) > 0:
-            say(f"waiting up to {left_s:.0f} s for a last scrape of the metrics")
+            notify(
+                "waits_for_scrape",
+                f"waiting up to {left_s:.0f} s for a last scrape of the metrics",
+                severity="info",
+            )
         while not (self._end_was_seen or stop.is_set()) and time.monotonic() < until_s:
             await asyncio.sleep(_POLL_S)
         await asyncio.sleep(_POLL_S)  # for its thread to send the answer
@@ -79,22 +84,21 @@ def check_metrics_address(address: str | None) -> None:
 
 @asynccontextmanager
 async def serving_metrics(
-    run: Scraped, address: str | None, stop: asyncio.Event, say: Callable[[str], object]
+    run: Scraped, address: str | None, stop: asyncio.Event
 ) -> AsyncIterator[None]:
     """Serve a run's metrics at HOST:PORT, unless that is None. Raises `ConfigError`.
 
     Args:
         stop: cuts the wait for the last scrape short.
-        say: prints a line for the user.
     """
     if address is None:
         yield
         return
     collector = _Collector(run)
     with _listening(address, collector) as bound:
-        say(f"metrics at http://{bound}/metrics")
+        notify("metrics_address", f"metrics at http://{bound}/metrics", severity="info")
         yield
-        await collector.wait_for_last_scrape(stop, say)
+        await collector.wait_for_last_scrape(stop)
 
 
 @contextmanager

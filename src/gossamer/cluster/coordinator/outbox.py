@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 import uuid
@@ -15,11 +14,10 @@ from typing import Any, NamedTuple
 from gossamer.membership.protocol import EVENTS_SENT, MAX_MESSAGE_BYTES, PEERS_SHOWN, SentEvent
 from gossamer.membership.sent_events import SENT
 from gossamer.metrics import site_metrics
+from gossamer.notices import notify
 from gossamer.utils.files import to_json
 
 EVENTS_KEPT = 10_000  # while the coordinator is away; then the oldest go
-
-_log = logging.getLogger(__name__)
 
 
 class _Queued(NamedTuple):
@@ -87,7 +85,9 @@ class Outbox:
             except (TypeError, ValueError) as error:
                 if events:
                     break
-                _log.warning("an event %r is left out of the run's history: %s", kind, error)
+                notify(
+                    "event_left_out", f"an event {kind!r} is left out of the run's history: {error}"
+                )
                 self.confirm(number)
                 continue
             room -= len(text.encode())

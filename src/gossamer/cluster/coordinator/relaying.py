@@ -15,6 +15,7 @@ from gossamer.cluster.relay.server import RelayService
 from gossamer.membership.protocol import Roster
 from gossamer.membership.records import MemberRecord
 from gossamer.membership.spec import EventRefused, Ping, RunSpec
+from gossamer.notices import notify
 
 
 class Relaying:
@@ -22,7 +23,6 @@ class Relaying:
 
     Args:
         records: returns the current records of the run's processes.
-        warn: tells the user.
     """
 
     def __init__(
@@ -30,12 +30,10 @@ class Relaying:
         plan: RunSpec,
         records: Callable[[], Sequence[MemberRecord]],
         gate: Gate,
-        warn: Callable[[str], object],
     ) -> None:
         self._plan = plan
         self._records = records
         self._gate = gate
-        self._warn = warn
         self._can_be_dialled: dict[int, bool] = {}  # by peer id, as it was when it joined
         self._heard_at: dict[Server, float] = {}  # of the other relays
         self.relay = RelayService(
@@ -72,7 +70,10 @@ class Relaying:
                 raise EventRefused(
                     "relays", f"a run has at most {RELAYS_MAX} relays", permanent=True
                 )
-            self._warn(f"the relay at {relay.address} has come, and is used in place of this one")
+            notify(
+                "relay_changed",
+                f"the relay at {relay.address} has come, and is used in place of this one",
+            )
         self._heard_at[relay] = asyncio.get_running_loop().time()
         self.tick()
         joined = [self._name_of(record.worker) for record in self._records() if record.address]
@@ -84,7 +85,10 @@ class Relaying:
         for relay in [relay for relay, at_s in self._heard_at.items() if at_s < until_s]:
             del self._heard_at[relay]
             self._gate.forget(relay.holder)
-            self._warn(f"the relay at {relay.address} is gone; this coordinator relays meanwhile")
+            notify(
+                "relay_gone",
+                f"the relay at {relay.address} is gone; this coordinator relays meanwhile",
+            )
         self.relay.name_others(tuple(self._heard_at))
         self.relay.shut_out_revoked()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,10 +21,10 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Reserved, ReserveRequest
 from gossamer.membership.records import MemberRecord, free_peer_id
 from gossamer.membership.spec import EventRefused, RunSpec
+from gossamer.notices import notify
 
 RESERVED_S = 3600.0  # long enough to prepare data
 PORT_PATIENCE_S = 15.0  # data loaders end, and leave the port, 5 s after their process was killed
-_log = logging.getLogger(__name__)
 
 
 class Reservation(NamedTuple):
@@ -139,7 +138,11 @@ async def _listening(listen: str) -> socket.socket:
                 raise ConfigError(f"cannot listen at {listen}: {error}") from None
         if not has_warned:
             has_warned = True
-            _log.warning("%s is in use; waiting for it, up to %g s", listen, PORT_PATIENCE_S)
+            notify(
+                "port_in_use",
+                f"{listen} is in use; waiting for it, up to {PORT_PATIENCE_S:g} s",
+                severity="info",
+            )
         await asyncio.sleep(0.2)
 
 

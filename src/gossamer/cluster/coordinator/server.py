@@ -18,6 +18,7 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
 import grpc
@@ -102,17 +103,26 @@ from gossamer.membership.rollback import decide
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, note_of, status_of, view_of
+from gossamer.notices import Channel, Notice, notify
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
-from gossamer.utils.shell import print_note
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
+PROBLEMS_SHOWN = 100  # in the status, which has to fit into a message
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
 Listener = Callable[[str, dict[str, Any]], None]
+
+
+def _aged(rows: Iterable[Mapping[str, Any]]) -> tuple[Event, ...]:
+    """Return rows of the history as events of the status."""
+    return tuple(
+        Event(age_s=max(0.0, time.time() - row.pop("at_s")), kind=row.pop("kind"), fields=row)
+        for row in map(dict, rows)
+    )
 
 
 class Coordinator:
@@ -141,7 +151,12 @@ class Coordinator:
         self._clock = clock or Clock()
         self._host, _ = protected_address(settings.listen, credentials)
         self._listener = listener
-        self._store = Store(settings.store)
+        self.notices = Channel(inherits=True)
+        self._connection = contextlib.ExitStack()  # of the notices with the history
+        if listener is not None:
+            self.notices.listener = listener
+        with self.notices.entered():
+            self._store = Store(settings.store)
         self._takes_over = False  # may adopt the workers' run, unless its own has begun
         try:
             saved = self._store.load()
@@ -150,7 +165,8 @@ class Coordinator:
             self.membership = self._resume(saved)
             if saved is not None and saved["membership"]["run_id"] == self.membership.run_id:
                 self.membership.go_back(stored.rollbacks_in(saved["membership"]), self._clock.now())
-            self._trackers = TrackerFeed(settings, self.membership.run_id)
+            with self.notices.entered():
+                self._trackers = TrackerFeed(settings, self.membership.run_id)
             self._open_history()
             self._offsets = StepOffsets(settings, saved)
         except (ConfigError, CheckpointError):
@@ -168,10 +184,8 @@ class Coordinator:
         )
         self._relaying: Relaying | None = None  # without certificates all are on this machine
         if credentials is not None:
-            self._relaying = Relaying(
-                self._plan, lambda: self.membership.seats, self._gate, self._warn
-            )
-        self._adviser = Adviser(settings.method, settings.workers, self._warn)
+            self._relaying = Relaying(self._plan, lambda: self.membership.seats, self._gate)
+        self._adviser = Adviser(settings.method, settings.workers)
         self._disagreement = Disagreement()
         self._start_digests: dict[int, str] = {}  # by peer id
         self._platforms: dict[int, str] = {}
@@ -286,7 +300,10 @@ class Coordinator:
         self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
-        await server.start()
+        receiver = partial(asyncio.get_running_loop().call_soon_threadsafe, self._store_notice)
+        self._connection.enter_context(self.notices.connected(receiver))
+        with self.notices.entered():  # for the handlers of requests
+            await server.start()
         self._server = server
         self._start_task(self._tick())
         if self._credentials is not None:
@@ -297,6 +314,9 @@ class Coordinator:
     async def close(self, grace_s: float = 1.0) -> None:
         """Close all connections and the store, which keeps the run."""
         await self.stop_serving(grace_s)
+        self.notices.flush()
+        self._connection.close()
+        await asyncio.sleep(0)  # the last notices are stored
         self._is_closed = True
         self._store.close()
         self._trackers.close()
@@ -344,11 +364,11 @@ class Coordinator:
     def _of_history(self) -> dict[str, Any]:
         """Return the fields of the status that come from the history."""
         held_out = self.history.latest_held_out()
-        incidents = tuple(
-            Event(age_s=max(0.0, time.time() - row.pop("at_s")), kind=row.pop("kind"), fields=row)
-            for row in map(dict, self.history.incidents()[-KEPT_EVENTS:])
-        )
-        return {"incidents": incidents, "held_out": held_out and HeldOutLoss(**held_out)}
+        return {
+            "incidents": _aged(self.history.incidents()[-KEPT_EVENTS:]),
+            "problems": _aged(self.history.problems()[-PROBLEMS_SHOWN:]),
+            "held_out": held_out and HeldOutLoss(**held_out),
+        }
 
     def note_measurement(self, event: Mapping[str, Any]) -> None:
         """Add a launcher's evaluation of the averaged model to the history, unless it is closed."""
@@ -371,12 +391,14 @@ class Coordinator:
             if self._relaying is not None:
                 self._relaying.tick()
             self._complete_rounds()
+            self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
 
     def _start_task(self, work: Any) -> None:
-        task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
+        with self.notices.entered():
+            task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finish_task)
 
@@ -447,8 +469,12 @@ class Coordinator:
         if self._listener is not None:
             self._listener(kind, fields)
 
-    def _warn(self, message: str) -> None:
-        self._emit("warning", {"message": message})
+    def _store_notice(self, notice: Notice) -> None:
+        if not self._is_closed:
+            try:
+                self.history.add(*notice.shortened().event(), self.membership.generation)
+            except CheckpointError as error:
+                self._fail(error)
 
     async def _ping(self, ping: Ping) -> None:
         answer: str
@@ -478,13 +504,13 @@ class Coordinator:
                 trouble = ""
             except ConfigError as error:  # perhaps only while it is being copied
                 if str(error) != trouble:
-                    self._warn(f"{error}; earlier revocations still hold")
+                    notify("revocations_unreadable", f"{error}; earlier revocations still hold")
                 trouble = str(error)
             self._expiry = expired(self.certificate_ends()) or ""
             for record in self.membership.seats:
                 record.expiry = self._gate.expiry_of(self._name_of(record.worker)) or ""
             for message in self._gate.warnings():
-                self._warn(message)
+                notify("certificate_expires", message)
             await asyncio.sleep(CERTIFICATES_EVERY_S)
 
     def _revoke(self, editions: Mapping[str, int]) -> None:
@@ -495,7 +521,7 @@ class Coordinator:
             self._commit()
             for name in names:
                 text = f"the earlier certificates of {name} are revoked, and refused from now on"
-                self._warn(text)
+                self.notices.notify("certificate_revoked", text)
 
     def _remove_holders(self, names: Iterable[str]) -> None:
         """Evict the processes that joined under these names before their revocation."""
@@ -616,7 +642,11 @@ class Coordinator:
         if self._relaying is not None:
             self._relaying.note_join(record.worker, can_be_dialled=can_be_dialled)
         if note is not None:
-            _log.warning("%s joins: %s", common_name_of(context) or "a worker", note)
+            notify(
+                "joiner_address",
+                f"{common_name_of(context) or 'a worker'} joins: {note}",
+                severity="info",
+            )
         self._commit()
         return JoinReply(
             worker=record.worker,
@@ -851,7 +881,7 @@ async def serve(
         waits = [asyncio.ensure_future(event.wait()) for event in (coordinator.ended, stop)]
         assert coordinator.failed is not None
         try:
-            async with serving_metrics(coordinator, metrics, stop, print_note):
+            async with serving_metrics(coordinator, metrics, stop):
                 await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
                 if coordinator.failed.done():
                     coordinator.failed.result()

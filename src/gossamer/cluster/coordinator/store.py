@@ -8,7 +8,6 @@ version before them is then complete.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import sqlite3
 import zlib
@@ -19,13 +18,13 @@ from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.migrations.stores import TO_VERSION_2, upgrade_store
+from gossamer.notices import notify
 
 APPLICATION_ID = 0x476F7373  # "Goss"
 SCHEMA_VERSION = 2
 _VERSIONS = (1, SCHEMA_VERSION)
 ADDRESS_SUFFIX = ".address"
 _WITHOUT = "the coordinator then gets the run from its workers"
-_log = logging.getLogger(__name__)
 
 _SCHEMA = f"""
 PRAGMA journal_mode = WAL;
@@ -101,7 +100,10 @@ def forget_state(path: Path) -> None:
     except CheckpointError:
         aside = path.replace(f"{path}.damaged")
         Path(f"{path}-wal").unlink(missing_ok=True)
-        _log.warning("%s is damaged: the run's history begins anew; it is kept as %s", path, aside)
+        notify(
+            "history_damaged",
+            f"{path} is damaged: the run's history begins anew; it is kept as {aside}",
+        )
 
 
 class Store:

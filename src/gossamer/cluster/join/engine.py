@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -37,7 +37,7 @@ from gossamer.cluster.join.optimizer import (
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.run_length import RunLength, TokenCheck
 from gossamer.cluster.join.schedule_pacing import DriftCheck, PacedSchedule
-from gossamer.cluster.join.site import ALONE, Site, described, raisable
+from gossamer.cluster.join.site import ALONE, Site, described, notify_of_site, raisable
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
@@ -133,7 +133,6 @@ class UserEngine:
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
         self._frozen = FrozenCheck()
-        self._warnings: list[str] = []  # that the user has not been told yet
         self._first_schedule = {} if self._schedule is None else self._schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
@@ -332,11 +331,12 @@ class UserEngine:
         self.ranks_per_batch = ranks_per_batch(self.values.model, self.site.size)
         # Tensor-parallel ranks average no gradients, so copies that differ would look like experts.
         self._copies.begin(withholds=self.ranks_per_batch == 1)
-        self._warnings += self._copies.frozen_warnings()
+        for warning in self._copies.frozen_warnings():
+            notify_of_site(self.site, "frozen_copies", warning)
         self.replica.model = self.values.about(self.tokenizer)
         weights = self.values.model.parameters()
         self.replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
-        self._kept = KeptState(self.values.model, self.site, self.values.names, self._warnings)
+        self._kept = KeptState(self.values.model, self.site, self.values.names)
         self.replica.kept_numel_max = self._kept.numel_max
         self._steps = StepCheck(self.values.model)
         if self.optimizer is not None:
@@ -362,26 +362,28 @@ class UserEngine:
             )
         return self.outcome is not None
 
-    def new_warnings(self) -> Iterator[str]:
-        """Yield warnings about the user's loop; call it once for each step, before `step`."""
-        while self._warnings:
-            yield self._warnings.pop(0)
+    def check_loop(self) -> None:
+        """Warn of mistakes in the user's loop; call it once for each step, before `step`."""
         if (warning := self.rate_warning()) is not None:
-            yield warning
+            notify_of_site(self.site, "learning_rate_jumps", warning)
         if self._steps is not None and self._steps.called():
-            yield (
+            notify_of_site(
+                self.site,
+                "steps_miscounted",
                 "`run.step` is called several times for each step of the optimizer, so that rounds "
                 "are shorter than planned: with gradient accumulation, call it after "
-                "`optimizer.step()` only"
+                "`optimizer.step()` only",
             )
         if self.steps_here or self.optimizer is None or self._has_copies:
             return
         if unknown := self.optimizer.unknown():
-            yield (
+            notify_of_site(
+                self.site,
+                "parameters_not_trained",
                 f"the optimizers that `gm.join` was given do not train {unknown[0]!r} and "
                 f"{len(unknown) - 1} other parameters, which the workers exchange in each round. "
                 f"If they are trained, pass all optimizers of this model; if not, freeze them "
-                f"(`requires_grad_(False)`) before `gm.join`"
+                f"(`requires_grad_(False)`) before `gm.join`",
             )
 
     def rate_warning(self) -> str | None:
@@ -506,9 +508,9 @@ class UserEngine:
                 state = self.values.state_dict()
             self._answer(state)
         if command.what == "save":
-            self._answer(self.user_state.take(self._warnings.append))
+            self._answer(self.user_state.take())
         if command.what == "load":
-            self.user_state.load(self._to_load, self._warnings.append)
+            self.user_state.load(self._to_load)
             self._answer(None)
 
     def _answer(self, value: object) -> None:
@@ -582,7 +584,7 @@ class UserEngine:
             self._schedule.load(given, command.steps_completed)
         if given.get("worker", command.worker) != command.worker:
             if overruled := self._program.follow(given.get("program")):
-                self._warnings.append(overruled_warning(overruled))
+                notify_of_site(self.site, "settings_overruled", overruled_warning(overruled))
         elif changes := self._program.resume(given.get("program")):
             self._own_steps = command.steps_completed  # the rate may jump: no `rate_warning`
             if command.what == "train" and self.on_changes is not None:
@@ -611,7 +613,7 @@ class UserEngine:
         if command.schedule is not None:
             self.drift.begin_again()
         if warning := self.drift.warning(self.length, position, self.steps_here):
-            self._warnings.append(warning)
+            notify_of_site(self.site, "schedule_drifts", warning)
 
     def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
@@ -620,11 +622,13 @@ class UserEngine:
             self._schedule.begin_turn(may_undo=is_by_tokens and command.num_steps == 1)
         self._in_parts = command.in_parts
         if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
-            self._warnings.append(
+            notify_of_site(
+                self.site,
+                "frozen_parameter_moves",
                 f"parameter {self.layout.names[frozen[0]]!r} is frozen, and the method still moves "
                 f"it: by the values of other workers, or by a momentum or a codec of its own. "
                 f"Freeze it on all workers at the same step, with diloco or local_sgd, or before "
-                f"`gm.join`"
+                f"`gm.join`",
             )
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
@@ -649,7 +653,7 @@ class UserEngine:
         self.loop_s = time.monotonic() - self._turn_began_s  # reading the loss awaits the device
         num_samples = math.ceil(num_samples / self.ranks_per_batch)
         if self.length and (warning := self._tokens.add(self.length, self._num_steps, num_samples)):
-            self._warnings.append(warning)
+            notify_of_site(self.site, "token_budget", warning)
         if self.steps_here == self._num_steps:  # the first turn; later ones when they are copied
             self._copies.check_weights()
         self._behind = set(self._all_slots)

@@ -2,53 +2,48 @@
 
 from __future__ import annotations
 
-import logging
-import warnings
-from collections import deque
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
+from gossamer.notices import Channel, Notice, log_notice
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
-
-_log = logging.getLogger(__name__)
 
 
 class ListenerThread:
     """Calls a function with each event, in order.
 
-    The run neither waits for the function nor fails with it: an error is logged, once for each
-    type. Warnings are kept in `warnings` as well, for programs without a listener.
+    The run neither waits for the function nor fails with it: an error is a notice, once for each
+    type. The problems in `notices`, the worker's channel, arrive as "warning" events.
     """
 
     def __init__(self, listener: Callable[[str, dict[str, Any]], None]) -> None:
         self._listener = listener
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer-events")
-        self.warnings: deque[str] = deque()
+        self.notices = Channel()
+        self.notices.listener = self
         self._logged: set[type[BaseException]] = set()  # membership tests only
 
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
-        """Queue an event for the listener. Raises `RuntimeError` after `close`."""
-        # These are no faults of the program, so `-W error` must not end it.
-        if fields.get("is_bottleneck") or kind == "disk":
-            _log.warning("%s", fields["message"])
+        """Queue an event for the listener, unless it is closed."""
+        if kind == "disk":
+            log_notice(Notice(kind, fields["message"], "info"))
         elif kind in GUARD_EVENTS:
-            _log.warning("%s", alarm_line(kind, fields))
-        elif kind == "warning":
-            self.warnings.append(fields["message"])
-        self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
+            log_notice(Notice(kind, alarm_line(kind, fields)))
+        with suppress(RuntimeError):
+            self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
 
     def _log_error(self, called: Future[None]) -> None:
         error = called.exception()
         if error is not None and type(error) not in self._logged:
             self._logged.add(type(error))
-            _log.warning("`events=` has raised %r; the run continues", error, exc_info=error)
-
-    def pass_warnings_on(self) -> None:
-        """Issue the collected warnings, attributed to the caller of this method's caller."""
-        while self.warnings:
-            warnings.warn(self.warnings.popleft(), stacklevel=3)
+            trace = "".join(traceback.format_exception(error)).rstrip()
+            text = f"`events=` has raised {error!r}; the run continues\n{trace}"
+            self.notices.notify("listener_failed", text)
 
     def close(self) -> None:
         """Wait until the listener has been called with all events."""
         self._thread.shutdown(wait=True)
+        self.notices.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -11,9 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from gossamer.errors import GossamerError, Interrupted
+from gossamer.notices import notify
 from gossamer.runtime.participant import Stopped
-
-_log = logging.getLogger(__name__)
 
 
 class _Drained(Interrupted, SystemExit):
@@ -45,7 +43,7 @@ class EndOfPart:
         """Raise the error, if there is one, in the user's thread."""
         if isinstance(self.error, Interrupted):
             message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
-            _log.warning("interrupted: %s", message)
+            notify("interrupted", f"interrupted: {message}", severity="info")
             raise _Drained(message) from None
         if self.error is not None:
             raise self.error

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -18,6 +17,7 @@ from torch import Tensor
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.optimizer import UserOptimizer, plain_part
 from gossamer.cluster.join.schedule_pacing import PacedSchedule, schedulers_in
+from gossamer.notices import notify
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
 # Arguments that PyTorch's schedulers keep under other names.
@@ -187,11 +187,11 @@ def warn_of_restored(option: str, own: Mapping[str, Any], loaded: Mapping[str, A
         f"{key} = {loaded[key]} (not {v})" for key, v in own.items() if loaded.get(key, v) != v
     ]
     if values:
-        warnings.warn(
+        notify(
+            "settings_restored",
             f"{option}: the Trainer has restored its checkpoint's {', '.join(values)} in place of "
             f"the program's. To change them, leave out `{option}`: a run continues by itself from "
             f"`folder=`, and a new one needs the weights alone",
-            stacklevel=3,
         )
 
 

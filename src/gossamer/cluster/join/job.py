@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -18,11 +17,10 @@ from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.notices import notify
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
-
-_log = logging.getLogger(__name__)
 
 
 def saving_warning(model: nn.Module) -> str | None:
@@ -89,11 +87,9 @@ class UserJob:
                 bare._modules = model._modules
                 bare._parameters = model._parameters
                 save_model(out, bare, state)
-                _log.warning(
-                    "%s has the model's weights alone, because its own `save_pretrained` has "
-                    "failed. The model in your program has the same weights: correct it, and save "
-                    "it again. %s: %s",
-                    out,
-                    type(error).__name__,
-                    error,
+                notify(
+                    "model_saved_bare",
+                    f"{out} has the model's weights alone, because its own `save_pretrained` has "
+                    f"failed. The model in your program has the same weights: correct it, and "
+                    f"save it again. {type(error).__name__}: {error}",
                 )

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.site import Site, share_of, whole_of
+from gossamer.cluster.join.site import Site, notify_of_site, share_of, whole_of
 from gossamer.comm.manifest import is_sendable
 from gossamer.errors import ConfigError
 from gossamer.training.tensor_kinds import unusual_kind
@@ -26,19 +26,16 @@ class KeptState:
 
     Args:
         exchanged: see `StateWatch`.
-        warnings: receives messages for the user.
     """
 
-    def __init__(
-        self, model: nn.Module, site: Site, exchanged: Collection[str], warnings: list[str]
-    ) -> None:
+    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str]) -> None:
         self._site = site
         self._watch = StateWatch(model, exchanged)
         self._shapes = {name: tuple(own.shape) for name, own in self._tensors().items()}
         self._kept: set[str] = set()  # membership tests only
         self._lost_kinds: set[str] = set()  # membership tests only
-        self._warnings = warnings
-        warnings.extend(warnings_of_averages(model))
+        for warning in warnings_of_averages(model):
+            notify_of_site(site, "averaged_state", warning)
 
     @property
     def numel_max(self) -> int:
@@ -65,10 +62,12 @@ class KeptState:
         self._warn_of_lost([each for name, each in changes.items() if name not in fitting])
         new = [name for name in changed if name in fitting]
         if new and not self._kept:
-            self._warnings.append(
+            notify_of_site(
+                self._site,
+                "state_not_averaged",
                 f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began with "
                 f"infinite values. They are saved in checkpoints and given to joiners, but each "
-                f"worker has its own: to have them averaged, make them buffers with finite values"
+                f"worker has its own: to have them averaged, make them buffers with finite values",
             )
         self._kept.update(new)
         kept = {n: whole_of(self._site, own) for n, own in fitting.items() if n in self._kept}
@@ -78,10 +77,12 @@ class KeptState:
         for each in changes:
             if each.kind not in self._lost_kinds:
                 self._lost_kinds.add(each.kind)
-                self._warnings.append(
+                notify_of_site(
+                    self._site,
+                    "state_not_kept",
                     f"the model's {each} changes, and is neither averaged, saved nor given to "
                     f"joiners. Unless it is a cache, keep its values in a dense, persistent buffer "
-                    f"that has its shape before `gm.join`"
+                    f"that has its shape before `gm.join`",
                 )
 
     def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:

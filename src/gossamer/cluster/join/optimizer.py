@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.join.site import ALONE, Site, named_parameters, whole_of
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.training.optimizer_state import (
     OWN,
     SCHEDULED,
@@ -133,10 +134,11 @@ class UserOptimizer:
         for index, optimizer in enumerate(self.optimizers):
             if len(optimizer.param_groups) > self._num_groups[index]:
                 self._num_groups[index] = len(optimizer.param_groups)
-                _warn(
+                warnings.warn(
                     f"{type(optimizer).__name__} has got another group of parameters since "
                     f"`gm.join`, and a worker that joins or returns without it is refused. "
-                    f"{_ADD_EARLY}"
+                    f"{_ADD_EARLY}",
+                    stacklevel=5,  # the caller of `Run.step`
                 )
         if self._is_unsendable:
             return
@@ -154,9 +156,10 @@ class UserOptimizer:
             )
         self._is_unsendable = self._site.sum([len(faults)])[0] > 0
         if faults:
-            _warn(
+            notify(
+                "optimizer_state_not_kept",
                 f"{faults[0]} cannot be saved or sent: a worker that joins or returns begins with "
-                f"a fresh optimizer"
+                f"a fresh optimizer",
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
@@ -225,10 +228,6 @@ class UserOptimizer:
 
 
 _ADD_EARLY = "Call `add_param_group` before `gm.join`, with a rate of 0 until the group is trained"
-
-
-def _warn(message: str) -> None:
-    warnings.warn(message, stacklevel=6)  # the caller of `Run.step`
 
 
 def check_not_deepspeed(given: object) -> None:

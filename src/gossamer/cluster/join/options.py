@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -22,9 +21,8 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import RunSettings
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.notices import notify
 from gossamer.training.settings import Training
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -51,10 +49,11 @@ class Options:
         """Return the run's size, with the program's batch sizes if it has given any."""
         sizes = run.batch_sizes if self.batch_sizes is None else self.batch_sizes
         if sizes != self.batch_sizes:
-            _log.warning(
-                "averages weight the workers by batches of %s; your program has to set its batch "
-                "size to `run.batch_sizes[run.worker]` itself",
-                sizes,
+            notify(
+                "batch_sizes",
+                f"averages weight the workers by batches of {sizes}; your program has to set its "
+                f"batch size to `run.batch_sizes[run.worker]` itself",
+                severity="info",
             )
         return Training(
             workers=run.workers, rounds=run.rounds, tokens=run.tokens, batch_sizes=sizes
@@ -91,8 +90,9 @@ def check_given_address(address: str, certificates: Path | str | None) -> None:
     launchers = os.environ.get(f"{PREFIX}COORDINATOR")
     advice = "leave the address out, as in `gm.join(model=model)`"
     if launchers and launchers != address:
-        _log.warning(
-            "this program joins %s, but was started for %s; %s", address, launchers, advice
+        notify(
+            "other_coordinator",
+            f"this program joins {address}, but was started for {launchers}; {advice}",
         )
     elif launchers and certificates is None and os.environ.get(f"{PREFIX}CERTIFICATES"):
         raise ConfigError(
@@ -133,7 +133,7 @@ def _wait_for_settings(options: Options) -> RunSettings:
         task.cancel()
         return await task
 
-    with ThreadPoolExecutor(1, thread_name_prefix="gossamer") as thread:
+    with ThreadPoolExecutor(1, "gossamer", options.events.notices.enter) as thread:
         try:
             return thread.submit(asyncio.run, fetch()).result()
         finally:

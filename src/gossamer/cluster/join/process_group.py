@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import atexit
 import json
-import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -31,6 +30,7 @@ from gossamer.cluster.join.site import (
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
 from gossamer.migrations.site_names import ReleasedSiteNames
+from gossamer.notices import notify
 from gossamer.sharding.channels import connect_channels
 from gossamer.sharding.placement import Placement, rows_of_rank
 from gossamer.utils.streams import used_here
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 SIGN_EVERY_S = 10.0
 CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
 _CHANNELS_TAG, _HEARTBEATS_TAG = 1, 2  # `dist.send` has 0
-
-_log = logging.getLogger(__name__)
 
 
 def site_of(group: dist.ProcessGroup | None) -> Site:
@@ -70,8 +68,8 @@ def _connecting() -> Iterator[None]:
     )
     waiting = threading.Timer(
         CONNECTED_S,
-        _log.warning,
-        ["this process waits for the others of its site; if all have called gm.join, %s", advice],
+        partial(notify, "waits_for_ranks", severity="info"),
+        [f"this process waits for the others of its site; if all have called gm.join, {advice}"],
     )
     waiting.start()
     try:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import socket
 import sys
@@ -68,7 +67,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
-from gossamer.cluster.process.evaluation import held_out_event
+from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
@@ -89,7 +88,6 @@ from gossamer.utils.units import parse_duration
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
-_log = logging.getLogger(__name__)
 _of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
 
 
@@ -204,6 +202,8 @@ def join(
     """
     start_debug_log()
     supervise_program()
+    listener = ListenerThread(events)
+    listener.notices.enter()
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
     check_evaluate(evaluate)
@@ -230,7 +230,7 @@ def join(
         checkpoint_every=checkpoint_every,
         rejoin_moments=rejoin_moments,
         batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
-        events=ListenerThread(events),
+        events=listener,
         evaluate=evaluate,
     )
     _leave_abandoned(options.address)
@@ -357,7 +357,7 @@ class Run:
         self._options = options
         self._site = site
         self._state = UserState(site)
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer")
+        self._thread = ThreadPoolExecutor(1, "gossamer", options.events.notices.enter)
         self._result: Future[dict[str, Any]] | None = None
         self._begun = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -417,6 +417,7 @@ class Run:
 
     def __enter__(self) -> Run:
         self._check_new()
+        self._options.events.notices.enter()
         self._watchdog = RankWatchdog(self._own)  # raises if the model is still not built
         self._is_inside = True
         try:
@@ -424,16 +425,15 @@ class Run:
             self._watchdog.watch_ranks()
             if self._site.is_leader:
                 if note := self._own.values.device_note:
-                    _log.warning("%s", note)
+                    notify("state_device", note, severity="info")
                 if gathers_statistics(self._own.values.model):
-                    _log.warning("%s", STALE)
+                    notify("stale_statistics", STALE, severity="info")
                 has_folder = self._options.folder is not None
                 if self._state.objects and not has_folder:
                     message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
-                    self._options.events("warning", {"message": message})
+                    notify("state_without_folder", message)
                 if has_folder and (warning := saving_warning(self._own.values.model)):
-                    self._options.events("warning", {"message": warning})
-                    self._options.events.pass_warnings_on()  # before the wait for the others
+                    notify("model_not_savable", warning)
                 self._result = self._watchdog.result = self._thread.submit(self._run_network_thread)
                 self._result.add_done_callback(self._on_result)
             else:
@@ -445,8 +445,7 @@ class Run:
                         f"the run is over, and nothing is left to train: its last round is in "
                         f"{str(self._options.folder)!r}; for a new run give another `folder=`"
                     )
-                    self._options.events("warning", {"message": message})
-            self._options.events.pass_warnings_on()
+                    notify("run_is_over", message)
         except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
             self._leave()
             raise
@@ -497,7 +496,11 @@ class Run:
         """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
         if self._started_in is threading.current_thread():
             if not self.over:
-                _log.warning("this program joins again, so its earlier attempt leaves the run")
+                notify(
+                    "earlier_attempt_leaves",
+                    "this program joins again, so its earlier attempt leaves the run",
+                    severity="info",
+                )
             self._leave()
         elif not self._is_inside and self._holder and id(_uncaught()) != self._uncaught_before:
             self._holder.close()
@@ -566,16 +569,15 @@ class Run:
                 "returns False",
                 stacklevel=2,
             )
-        for warning in () if self.over else self._own.new_warnings():  # on all of a site
-            if self._site.is_leader:
-                self._options.events("warning", {"message": warning})
+        self._options.events.notices.enter()  # the loop may have moved to another thread
+        if not self.over:
+            self._own.check_loop()
         rounds_before = self.rounds_completed
         if callable(loss):
             assert isinstance(self._own, ClosureEngine)
             continues = self._own.step_with(loss, num_samples)
         else:
             continues = self._own.step(float("nan") if loss is None else loss, num_samples)
-        self._options.events.pass_warnings_on()
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
             return True
@@ -625,8 +627,8 @@ class Run:
             self._noted_round = self.rounds_completed
             is_apart = self.num_workers > 1 and not self._is_at_boundary
             is_own = is_apart or self._process.has_own_replica
-            event = held_out_event(self.rounds_completed, loss_sum, count, is_own=is_own)
-            self._in_network_thread(self._process._emit, *event)
+            emit = partial(self._in_network_thread, self._process._emit)
+            report_held_out(emit, self.rounds_completed, loss_sum, count, is_own=is_own)
 
     def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
         assert self._loop is not None
@@ -714,7 +716,7 @@ class Run:
                 f"{self._planned_steps} as before `with`; if the schedule was made for that, stop "
                 f"the run and start it again"
             )
-            self._options.events("warning", {"message": message})
+            notify("steps_changed", message)
 
     @property
     def tokens(self) -> float | None:
@@ -840,9 +842,9 @@ class Run:
         reserved = self._reserved = self._reserved or await self._reserve()
         self._own.length = self._length()
         if warning := length_warning(self._schedule_steps, self._own.length):
-            options.events("warning", {"message": warning})
+            notify("schedule_length", warning)
         if self._metric_warning and reserved.num_workers > 1:
-            options.events("warning", {"message": self._metric_warning})
+            notify("schedule_by_metric", self._metric_warning)
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
@@ -871,6 +873,7 @@ class Run:
                 journal=True,
                 evaluates=True,
             )
+            self._process.notices = options.events.notices
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
             self._process.on_step_offset = self._set_step_offset
             announce: Callable[..., None] = self._process.announce

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 import gossamer.errors
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.migrations.site_names import ReleasedSiteNames
+from gossamer.notices import notify
 from gossamer.sharding.channels import Channel
 from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.dtensors import distributed
@@ -112,6 +113,12 @@ class Site(Protocol):
 
     def close(self) -> None:
         """Leave the site; the other processes do not wait for this one any more."""
+
+
+def notify_of_site(site: Site, code: str, text: str) -> None:
+    """Tell the user of a problem that all ranks find, on rank 0 only."""
+    if site.is_leader:
+        notify(code, text)
 
 
 class LoneProcess(ReleasedSiteNames):

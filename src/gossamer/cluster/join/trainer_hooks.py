@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.join.run import Run
+from gossamer.notices import notify
 
 
 @contextmanager
@@ -121,11 +121,11 @@ def share_lightning_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
 
 def _warn_of_own_best(run: Run, option: str) -> None:
     if run.num_workers > 1 and run._site.is_leader:
-        warnings.warn(
+        notify(
+            "own_best_model",
             f"{option}: each site chooses among its own checkpoints, by its own evaluations, so "
             f"the sites' best models may differ. The run's model is that of its last round "
             f"(`gossamer export`); early stopping ends the run for all",
-            stacklevel=3,
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from gossamer.cluster.join.site import Site, local_part
+from gossamer.cluster.join.site import Site, local_part, notify_of_site
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.user_state import RankStates, read_user_state
 from gossamer.errors import ConfigError
@@ -77,21 +77,23 @@ class UserState:
         self._has_stepped = True
         self._loaded.clear()
 
-    def take(self, warn: Callable[[str], None]) -> RankStates:
+    def take(self) -> RankStates:
         """Return copies of all ranks' states, on rank 0. Raises `ConfigError` as `check` does."""
         states = {}
         for name in self.objects:
             encoded = self._loaded[name] if name in self._loaded else self._encoded(name)
             states[name] = self._site.collect(encoded)
             if self._has_stepped and name in self._first and self._first.pop(name).equal(encoded):
-                warn(
+                notify_of_site(
+                    self._site,
+                    "state_unchanged",
                     f"state[{name!r}] is as it was before the first step, so a restart would read "
                     f"its data from the start. If a loader's processes read copies of it, give "
-                    f"`state=` that loader, as a StatefulDataLoader of torchdata"
+                    f"`state=` that loader, as a StatefulDataLoader of torchdata",
                 )
         return states
 
-    def load(self, checkpoint: Path | None, warn: Callable[[str], None]) -> None:
+    def load(self, checkpoint: Path | None) -> None:
         """Restore the objects. Raises `ConfigError` on all ranks if one refuses its state.
 
         Args:
@@ -101,17 +103,29 @@ class UserState:
         num_ranks = self._site.broadcast(lambda: {name: len(own) for name, own in states.items()})
         source = self._site.broadcast(lambda: {"path": checkpoint and str(checkpoint)})["path"]
         for name in sorted(num_ranks.keys() - self.objects.keys()):
-            warn(f"{source} has a state {name!r}, which is dropped: `state=` has no such name")
+            notify_of_site(
+                self._site,
+                "state_dropped",
+                f"{source} has a state {name!r}, which is dropped: `state=` has no such name",
+            )
         for name, own in self.objects.items():
             anew = f"state[{name!r}] is not restored, and stays as the program has made it"
             if source is None:
-                warn(f"{anew}: this worker has no checkpoint of its own")
+                notify_of_site(
+                    self._site,
+                    "state_not_restored",
+                    f"{anew}: this worker has no checkpoint of its own",
+                )
             elif name not in num_ranks:
-                warn(f"{anew}: {source} has no state of that name")
+                notify_of_site(
+                    self._site, "state_not_restored", f"{anew}: {source} has no state of that name"
+                )
             elif num_ranks[name] != self._site.size:
-                warn(
+                notify_of_site(
+                    self._site,
+                    "state_not_restored",
                     f"{anew}: each rank has its own, and the number of ranks has changed from "
-                    f"{num_ranks[name]} to {self._site.size} since {source}"
+                    f"{num_ranks[name]} to {self._site.size} since {source}",
                 )
             else:
                 running = _running_iterator(own) if self._has_stepped else None
@@ -119,9 +133,11 @@ class UserState:
                 if running is not None:
                     _redirect(running, own)
                 elif self._has_stepped and _is_loader(own) and not isinstance(own, Iterator):
-                    warn(
+                    notify_of_site(
+                        self._site,
+                        "iteration_continues",
                         f"state[{name!r}] has gone back to {source}, but an iteration that is "
-                        f"under way may go on where it was; that of a StatefulDataLoader goes back"
+                        f"under way may go on where it was; that of a StatefulDataLoader goes back",
                     )
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:

@@ -6,13 +6,13 @@ all. The other ranks decide only if it is silent.
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextvars import copy_context
 from typing import Any, NamedTuple, NoReturn
 
 from gossamer.cluster.join.engine import UserEngine
@@ -23,14 +23,13 @@ from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.errors import Interrupted, RunFailed
 from gossamer.membership.records import OWN_WORK_PATIENCE_S
+from gossamer.notices import notify
 from gossamer.utils.signals import grace_period_s
 
 PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
 ANSWER_S = 5.0  # after a signal, a rank that is silent for so long will not help to save
 NOTICE_S = 2.0  # for last words to the coordinator, and to the ranks
 _FAILED = 3  # the exit code of `RunFailed`
-
-_log = logging.getLogger(__name__)
 
 
 class _NetworkThread(NamedTuple):
@@ -70,7 +69,9 @@ class RankWatchdog:
         self._closed = threading.Event()
         self._signals = CaughtSignals()
         self._beats = Heartbeats({}, self._exit)
-        self._thread = threading.Thread(target=self._watch, name="gossamer-watchdog", daemon=True)
+        self._thread = threading.Thread(
+            target=copy_context().run, args=[self._watch], name="gossamer-watchdog", daemon=True
+        )
         self._thread.start()
 
     def watch_ranks(self) -> None:
@@ -215,7 +216,7 @@ class RankWatchdog:
     def _exit(self, code: int, message: str) -> NoReturn:
         """End all ranks without unwinding, which would wait for the one that hangs."""
         if message:
-            _log.warning("%s", message)
+            notify("site_ends", message)
         if self._engine.site.is_leader and self._beats.heard:
             self._beats.own = Heartbeat(end=(code, message if code > 0 else ""))
             self._beats.close(NOTICE_S)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
-import logging
 import os
 import re
 import ssl
@@ -34,6 +33,7 @@ from gossamer.cluster.net.expiry import AUTHORITY, ENDS_SOON
 from gossamer.cluster.net.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.cluster.outcome import is_supervised
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.utils.files import write_atomically
 from gossamer.utils.limits import CERTIFICATES_MAX, SYNCERS_MAX, check_limit
 from gossamer.utils.shell import gossamer_command
@@ -45,7 +45,6 @@ VALID_FOR = timedelta(days=365)
 _CLOCK_SKEW = timedelta(hours=1)
 _REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)|relay")
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
-_log = logging.getLogger(__name__)
 
 
 def worker_name(worker: int) -> str:
@@ -448,10 +447,13 @@ class Credentials:
         for certificate, path in (authority, folder / "ca.pem"), (own, own_path):
             if _ends_soon(certificate, now):
                 left = certificate.not_valid_after_utc - now
-                _log.warning("%s expires in %d days; %s", path, left.days, _how_to_renew(own_path))
+                notify(
+                    "certificate_expires",
+                    f"{path} expires in {left.days} days; {_how_to_renew(own_path)}",
+                )
                 break
         if key_path.stat().st_mode & 0o077:
-            _log.warning("%s can be read by others; `chmod 600` it", key_path)
+            notify("key_readable", f"{key_path} can be read by others; `chmod 600` it")
         pem = serialization.Encoding.PEM
         return cls(name, authority.public_bytes(pem), own.public_bytes(pem), _encoded(key), folder)
 

@@ -121,7 +121,6 @@ class Probe:
             credentials=self._credentials,
             limits=LIMITS,
             tunnels=tunnels,
-            warn=self._notify,
         )
 
     async def _start(self, relay: RelayService | None = None) -> str:

@@ -55,6 +55,7 @@ from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
 from gossamer.methods.gasloc_first import waits_for_slow_links
+from gossamer.notices import Channel, Notice, notify
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
@@ -116,6 +117,8 @@ class Process(Participant):
         self._link = link
         self._events: Events = partial(self._record, events)
         self._engine, self._replica = self._build()
+        self.notices = Channel(inherits=True)
+        self.notices.listener = events
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
         self._platform = platform_of(self._replica.model_device or self._device)
@@ -186,13 +189,20 @@ class Process(Participant):
         `TooLate` if the run ends before this process could take part, and `CommError` if
         communication fails for good.
         """
-        with light_collector(), current_device(self._device), self._reporting_outcome():
+        for thread in (self._thread, self._arithmetic):
+            thread.submit(self.notices.enter)
+        with (
+            self.notices.entered(),
+            light_collector(),
+            current_device(self._device),
+            self._reporting_outcome(),
+        ):
             try:
                 while True:
                     try:
                         return await self._take_part_in_one_run()
                     except OtherRun as error:
-                        self._events("warning", {"message": f"{error}; joining that one"})
+                        notify("other_run", f"{error}; joining that one")
                         self._forget_run()
             finally:
                 self._thread.shutdown(wait=False)
@@ -238,6 +248,8 @@ class Process(Participant):
             await self._open(stack)
             stack.push_async_callback(self._close)
             await self._join()
+            stack.enter_context(self.notices.connected(self._pass_on))
+            self._client.before_leaving = self.notices.flush
             self._transport.open_tunnels()
             try:
                 self.summary = summary = await self._run_tasks()
@@ -358,9 +370,10 @@ class Process(Participant):
             if await leave() or self._newest_view().phase == "ended":  # before this process
                 return
             self._client.check_reach()
-            self._warn(
+            notify(
+                "end_not_reported",
                 f"this {self.role} has finished, and its results are written; it waits up to "
-                f"{RESTART_S:g} s for the coordinator, to say so"
+                f"{RESTART_S:g} s for the coordinator, to say so",
             )
             await leave(timeout_s=RESTART_S)
         except TooLate:
@@ -431,7 +444,6 @@ class Process(Participant):
             copier=self._copier,
             ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
             tunnels=self._tunnel_settings(),
-            warn=self._warn,
         )
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
@@ -459,7 +471,7 @@ class Process(Participant):
         self.root = own.folder
         self._runs_home = home.folder
         self._tape = None
-        self._copies = None if own.url is None else UrlCopy(own, stem=stem, warn=self._warn)
+        self._copies = None if own.url is None else UrlCopy(own, stem=stem)
         return own.folder
 
     def _keep(self, checkpoints: Checkpoints) -> None:
@@ -484,7 +496,7 @@ class Process(Participant):
         }
         if isinstance(self._engine, Engine):
             about["unit"] = self._engine.unit
-        return Journal(root, about | more, self._warn)
+        return Journal(root, about | more)
 
     def _end_journal(self, kind: str, **fields: str | None) -> None:
         """Write the journal's last event, with the final totals."""
@@ -562,7 +574,7 @@ class Process(Participant):
             rollbacks=() if keeper is None else keeper.known_rollbacks(offer.run_id or self.run_id),
         )
         for warning in reply.warnings:
-            self._events("warning", {"message": warning})
+            notify("admission", warning)
         if reply.view.run_id != self.run_id:  # the coordinator was replaced since `_open`
             await self._client.leave("stopped", "it joins again, as the run here has changed")
             raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
@@ -591,11 +603,11 @@ class Process(Participant):
             search = partial(restart_warning, option=option, ignored=chosen)
             known = self._runs_home, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
-                self._warn(warning)
+                notify("starts_anew", warning)
         if self.root and entry.start == "checkpoint" and is_auto(self._given_job.method):
             compare = partial(changed_outer_warning, self.job, self.root)
             if warning := await self._in_thread("reading its earlier settings", compare):
-                self._warn(warning)
+                notify("outer_changed", warning)
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:
@@ -619,7 +631,7 @@ class Process(Participant):
                 "configuration": self.job.configuration,
             }
             has_recipe = self.job.recipe is not None
-            self._tape = Tape(self.root / TAPE, process, self._warn, is_replayable=has_recipe)
+            self._tape = Tape(self.root / TAPE, process, is_replayable=has_recipe)
         ctx.recorder = self._tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
@@ -657,10 +669,20 @@ class Process(Participant):
             self._client.outbox.put(kind, fields, self._entered.generation)
         listener(kind, fields)
 
+    def _pass_on(self, notice: Notice) -> None:
+        """Add a notice to the journal, and queue it for the coordinator; in any thread."""
+        if (journal := self._journal) is not None:
+            journal.on_event(*notice.event())
+        if notice.code != "advice":  # which the coordinator has given
+            generation = self._entered.generation if hasattr(self, "_entered") else 0
+            self._client.outbox.put(*notice.shortened().event(), generation)
+
     async def _send_events(self) -> None:
         """Send events for the run's history, apart from the reports, on which others may wait."""
         while True:
             await asyncio.sleep(EVENTS_EVERY_S)
+            if self._client.connected:  # else the counts would crowd the outbox
+                self.notices.flush_if_due()
             await self._client.send_events()
 
     async def _on_evicted(self, error: OutOfSync, incarnation: int) -> None:
@@ -692,13 +714,13 @@ class Process(Participant):
                 self.stop()
                 raise Interrupted("stopped gracefully")
             if note := notes.due("" if self._in_method else view.note, loop.time()):
-                _log.warning("this %s waits: %s", self.role, note)
+                notify("waits_for_run", f"this {self.role} waits: {note}", severity="info")
             awaited = self._transport.inbox.awaited
             progress = self.progress
             position = (progress.round_started, progress.samples) if progress.is_waiting else None
             peers = [peer for peer in view.peers if peer.worker in awaited]
             for line in waits.due(peers, position, loop.time()):
-                _log.warning("%s", line)
+                notify("waits_for_peer", line, severity="info")
 
     async def _watch_own_work(self) -> None:
         """Warn of each stall in Gossamer's own work, as the coordinator may be away or wait on."""
@@ -710,10 +732,11 @@ class Process(Participant):
             if work is not None and work != reported:
                 reported = work
                 print_stacks()
-                self._warn(
+                notify(
+                    "stalled",
                     f"this {self.role} has made no progress for {deadline_s:g} s in "
                     f"{work.reason}; check its disk and its device. The calls that its threads "
-                    f"are in were printed to stderr"
+                    f"are in were printed to stderr",
                 )
 
     async def _log_rates(self) -> None:
@@ -733,7 +756,7 @@ class Process(Participant):
             for message in (*own, self._client.answer.expiry):
                 if message not in said:
                     said.add(message)
-                    self._warn(message)
+                    notify("certificate_expires", message)
             await asyncio.sleep(self._report_every_s)
 
     async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:
@@ -759,18 +782,16 @@ class Process(Participant):
         done, _ = await asyncio.wait([free], timeout=self.job.settings.deadline_s)
         if not done:
             print_stacks()
-            self._warn(
+            notify(
+                "step_hangs",
                 "the step that was under way when the others evicted this worker has not ended; "
                 "it joins again when it has. If it hangs, stop this process and start it again. "
-                "The calls that its threads are in were printed to stderr"
+                "The calls that its threads are in were printed to stderr",
             )
             await free
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         self._events(kind, fields)
-
-    def _warn(self, message: str) -> None:
-        self._events("warning", {"message": message})
 
     def _learners(self) -> Callable[[], tuple[int, ...]]:
         """Return the function that tells a method which workers take part."""
@@ -796,7 +817,7 @@ class Process(Participant):
             progress=self.progress,
             ledger=self.progress.ledger,
             report=self.progress.report_now.set,
-            warn=self._warn,
+            notify=notify,
             connected=self._learners(),
             joining=lambda: self._newest_view().joining_workers(),
             present_syncers=lambda: self._newest_view().running_syncers(),

@@ -14,6 +14,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
+from gossamer.notices import notify
 from gossamer.training.engine import Engine
 from gossamer.training.replica import EARLY_STEPS, Replica
 from gossamer.utils.tensors import is_finite
@@ -34,14 +35,20 @@ class EvaluatingEngine(Protocol):
         """Return log-probabilities on the probe batch; None without a function."""
 
 
-def held_out_event(
-    round_index: int, loss_sum: float, count: float, *, is_own: bool
-) -> tuple[str, dict[str, Any]]:
-    """Return the event of an evaluation; `is_own`: other sites have other weights."""
+def report_held_out(
+    emit: Callable[[str, dict[str, Any]], None],
+    round_index: int,
+    loss_sum: float,
+    count: float,
+    *,
+    is_own: bool,
+) -> None:
+    """Emit the event of an evaluation; `is_own`: other sites have other weights."""
     if not math.isfinite(loss_sum):
-        return "warning", {"message": f"the held-out loss of round {round_index} is {loss_sum}"}
+        notify("held_out_not_finite", f"the held-out loss of round {round_index} is {loss_sum}")
+        return
     fields = {"round": round_index, "loss_sum": loss_sum, "count": count, "replica": is_own}
-    return "held_out", fields
+    emit("held_out", fields)
 
 
 class Evaluator:
@@ -75,7 +82,7 @@ class Evaluator:
         self._evaluated = round_index, is_own
         found = await self._announced(self._held_out)
         if found is not None and found[1]:
-            self._emit(*held_out_event(round_index, *found, is_own=is_own))
+            report_held_out(self._emit, round_index, *found, is_own=is_own)
 
     async def sketch(self, round_index: int) -> None:
         """Send a sketch once for each round, in the background, as the coordinator may be away."""

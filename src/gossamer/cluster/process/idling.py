@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.errors import GossamerError
+from gossamer.notices import notify
 from gossamer.runtime.progress import Progress
 
 LOOK_EVERY_S = 5.0
@@ -38,9 +39,7 @@ def idle_warning(
     )
 
 
-async def warn_of_idling(
-    client: Client, progress: Progress, first_round: int, warn: Callable[[str], None]
-) -> None:
+async def warn_of_idling(client: Client, progress: Progress, first_round: int) -> None:
     """Compare this learner's rounds with the others' as it goes on, until it has warned once."""
     began_s = time.monotonic()
     compared = first_round
@@ -64,5 +63,5 @@ async def warn_of_idling(
             if row.role == "worker" and row.phase == "running" and row.alive
         }
         if warning := idle_warning(compared, others, status.num_rounds, round_s):
-            warn(warning)
+            notify("worker_idles", warning)
             return

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,10 +16,9 @@ from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.membership.lineage import Retention, last_generation, series_of
 from gossamer.membership.protocol import Rollback, Series, View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import newest_whole
 from gossamer.utils.units import format_bytes
-
-_log = logging.getLogger(__name__)
 
 
 class Keeper:
@@ -80,16 +78,17 @@ class Keeper:
             return None
         newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), checkpoints.versions)
         if newest is not None and (newest / USER_FILE).exists():
-            _log.warning(  # only the user knows whether one of them is the position in the data
-                "--skip-data: the objects of gm.join(state=...) continue from %s; data is skipped "
-                "only if its loader is among them",
-                newest,
+            notify(
+                "data_skipped",
+                f"--skip-data: the objects of gm.join(state=...) continue from {newest}; data is "
+                f"skipped only if its loader is among them",
+                severity="info",
             )
         elif newest is not None or checkpoints.numbers():  # a new worker has nothing to skip
             lacks = f"it has no checkpoint after round {rollbacks[-1].to_round}"
             why = lacks if newest is None else "it is not in gm.join(state=...)"
             message = f"--skip-data cannot move this program's data: {why}"
-            self._emit("warning", {"message": f"{message}, so the same batches may come again"})
+            notify("data_not_skipped", f"{message}, so the same batches may come again")
         return newest
 
     def tell_need(self, num_rounds: int, every: int = 1, *, beside: int = 0) -> None:
@@ -119,6 +118,6 @@ class Keeper:
             )
             if (count - len(labels)) * size > free:
                 advice = "make room, or change cluster.keep_checkpoints or cluster.milestone_every"
-                self._emit("warning", {"message": f"{message}: {advice}"})
+                notify("disk_too_small", f"{message}: {advice}")
             elif checkpoints.retention != Retention(CHECKPOINTS_KEPT):
                 self._emit("disk", {"message": message})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,9 +9,8 @@ from gossamer.cluster.job import Work
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.membership.protocol import Status
 from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
+from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in
-
-_log = logging.getLogger(__name__)
 
 
 def with_outer_of_run(job: Work, status: Status) -> Work:
@@ -21,13 +19,15 @@ def with_outer_of_run(job: Work, status: Status) -> Work:
     if not is_auto(job.method):
         # The author of a loop may never see what the coordinator prints.
         if job.starts_differ and status.round < 0 and (note := outer_note(job.method, *size)):
-            _log.warning("%s", note)
+            notify("auto_outer", note, severity="info")
         return job
     if status.outer is None:  # the run has another method, and refuses this process
         return job
     values, rule = OuterValues(*status.outer), job.method.outer_for(*size)
     other = "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
-    _log.warning('outer = "auto" takes the coordinator\'s %s%s', values, other)
+    notify(
+        "auto_outer", f'outer = "auto" takes the coordinator\'s {values}{other}', severity="info"
+    )
     method = resolve_outer(job.method, *size, values)
     return replace(job, method=method)  # type: ignore[type-var]  # each job is a dataclass
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
+from gossamer.notices import notify
 from gossamer.utils.units import format_bytes
 
 R = TypeVar("R")
@@ -47,13 +48,11 @@ class Saver:
         progress: ProcessProgress,
         *,
         in_thread: InThread,
-        warn: Callable[[str], None],
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
         self._checkpoints = checkpoints
         self._progress = progress
         self._in_thread = in_thread
-        self._warn = warn
         self._on_saved = on_saved
         self._copies = HostCopies()
         self._writing: asyncio.Task[None] | None = None
@@ -102,11 +101,12 @@ class Saver:
             return snapshot._replace(tensors=self._copies.of(snapshot.tensors))
         if not self._has_warned_of_memory:
             self._has_warned_of_memory = True
-            self._warn(
+            notify(
+                "saving_lacks_memory",
                 f"training waits while checkpoints are written: copies of the state would take "
                 f"{format_bytes(shortage.needed)} on this machine, more than half of the "
                 f"{format_bytes(shortage.free)} that are free. A larger `checkpoint_every` makes "
-                f"these waits rarer"
+                f"these waits rarer",
             )
         return None
 
@@ -119,10 +119,11 @@ class Saver:
             done, _ = await asyncio.wait([self._writing], timeout=NOTICEABLE_S - self._waited_s)
             self._waited_s += time.monotonic() - began_s if done else NOTICEABLE_S
             if self._waited_s >= NOTICEABLE_S:
-                self._warn(
+                notify(
+                    "slow_disk",
                     f"training waits for the disk: the checkpoint of round {earlier} was still "
                     f"being written to {self._checkpoints.root} when the next one was due. Raise "
-                    f"`checkpoint_every`, or choose a faster disk"
+                    f"`checkpoint_every`, or choose a faster disk",
                 )
         await self.finish()
 
@@ -177,9 +178,11 @@ class Saver:
             self._unsaved_since_s = min(now_s, self._unsaved_since_s)
             if is_last or now_s - self._unsaved_since_s >= UNSAVED_AT_MOST_S:
                 raise
-            self._warn(
+            notify(
+                "checkpoint_failed",
                 f"{error}; this worker trains on, tries again at its next checkpoint, and ends if "
-                f"none can be written for {UNSAVED_AT_MOST_S:g} s"
+                f"none can be written for {UNSAVED_AT_MOST_S:g} s",
+                severity="error",
             )
             return
         self.saved_round = number

@@ -50,6 +50,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
 from gossamer.membership.protocol import ProgressReport, Status
 from gossamer.membership.records import Offer
+from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import (
     check_model,
@@ -140,13 +141,13 @@ class SyncerProcess(Process):
     def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name
         root = self._use_folder(self._home, name, stem=SyncerRounds.stem)
-        self._checkpoints = SyncerCheckpoints(root, self.run_id, warn=self._warn)
+        self._checkpoints = SyncerCheckpoints(root, self.run_id)
         fetch = None if self._copies is None else self._copies.fetch
-        self._rounds = SyncerRounds(self._checkpoints, self._warn, fetch)
+        self._rounds = SyncerRounds(self._checkpoints, fetch)
         self._others_train = status.phase == "running"
         if self._copies is not None:
             own = self._home.below(name, run_id=self.run_id)
-            self._at_url = SyncerCopies(own, self._rounds, self._copies, self._warn)
+            self._at_url = SyncerCopies(own, self._rounds, self._copies)
         self._keep(self._rounds)
         self._journal = self._new_journal(root)
 
@@ -256,7 +257,10 @@ class SyncerProcess(Process):
                     return letter
                 self._turn += 1
                 if learner in self._newest_view().running_workers():
-                    self._warn(f"worker {learner} has not sent its model in {timeout_s:g} s")
+                    notify(
+                        "model_not_sent",
+                        f"worker {learner} has not sent its model in {timeout_s:g} s",
+                    )
                     timeout_s *= 2
         return None
 
@@ -323,9 +327,10 @@ class SyncerProcess(Process):
         else:
             if entry.start == "learners":
                 state.note_lost()
-                self._warn(
+                notify(
+                    "syncer_without_checkpoint",
                     f"{self.root} has no checkpoint of the run: this syncer starts again from the "
-                    f"values that the others have"
+                    f"values that the others have",
                 )
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with

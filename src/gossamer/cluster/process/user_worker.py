@@ -8,7 +8,6 @@ tape. A worker that returns after another has finished saves no model.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -22,10 +21,9 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.membership.protocol import View
+from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import FINAL
-
-_log = logging.getLogger(__name__)
 
 
 class UserWorkerProcess(WorkerProcess):
@@ -46,7 +44,7 @@ class UserWorkerProcess(WorkerProcess):
         tasks = []
         method = self._method
         if method.num_syncers and method.ends_by_tokens and self.job.training.tokens is None:
-            watch = warn_of_idling(self._client, self.progress, state.rounds_completed, self._warn)
+            watch = warn_of_idling(self._client, self.progress, state.rounds_completed)
             tasks.append(asyncio.create_task(watch))
         try:
             await self._train_and_average(state)
@@ -99,7 +97,11 @@ class UserWorkerProcess(WorkerProcess):
             return False
         assert self._ctx is not None
         self._ctx.num_rounds = index
-        _log.warning("the run ends early, as worker %d has asked: %s", end.worker, end.reason)
+        notify(
+            "ends_early",
+            f"the run ends early, as worker {end.worker} has asked: {end.reason}",
+            severity="info",
+        )
         if self.job.checkpoint_every and index % self.job.checkpoint_every:
             await self._save(state, may_overlap=False)
         return True
@@ -133,7 +135,10 @@ class UserWorkerProcess(WorkerProcess):
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
         if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
-            self._warn(f"the final average of the models is without worker {', '.join(missing)}")
+            notify(
+                "final_average_incomplete",
+                f"the final average of the models is without worker {', '.join(missing)}",
+            )
 
     async def _wait_for_learners(self, ctx: WorkerContext) -> None:
         """Wait until the other learners have done their rounds, which may take many deadlines.

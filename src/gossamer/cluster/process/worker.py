@@ -52,6 +52,7 @@ from gossamer.membership.protocol import (
     Status,
 )
 from gossamer.membership.records import Offer
+from gossamer.notices import notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor
@@ -156,10 +157,16 @@ class WorkerProcess(Process, Worker):
             self.progress.report_now.set()  # a launcher waits for a worker that reports this
             again = self._second_signal_note
             if self._ends_when_written:
-                self._warn(f"round {completed} is being saved: ending when that is done{again}")
+                self.notices.notify(
+                    "ends_after_saving",
+                    f"round {completed} is being saved: ending when that is done{again}",
+                )
                 self._saver.when_written(self.progress.report_now.set)
             else:
-                self._warn(f"round {completed} is not saved: ending after this round{again}")
+                self.notices.notify(
+                    "ends_after_round",
+                    f"round {completed} is not saved: ending after this round{again}",
+                )
         return self._saves_and_ends
 
     @property
@@ -251,13 +258,12 @@ class WorkerProcess(Process, Worker):
         if self._home is not None:
             name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
             root = self._use_folder(self._home, name, stem=stem)
-            self._checkpoints = WorkerCheckpoints(root, self.run_id, warn=self._warn)
+            self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
             self._saver = Saver(
                 self._checkpoints,
                 self.progress,
                 in_thread=self._in_thread,
-                warn=self._warn,
                 on_saved=(lambda: None) if self._copies is None else self._copies.push,
             )
             if self._keeps_journal:
@@ -370,7 +376,7 @@ class WorkerProcess(Process, Worker):
         for line in lines:
             if line not in self._advised:
                 self._advised.add(line)
-                self._events("warning", {"message": line, "is_bottleneck": True})
+                notify("advice", line)
 
     def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""
@@ -380,8 +386,9 @@ class WorkerProcess(Process, Worker):
         )
         for warning in self._newly_cut_off(self._transport.unreached):
             cause = self._client.answer.expiry
-            self._warn(
-                warning + (cause and f"; {cause}") + ("" if self._client.connected else alone)
+            notify(
+                "cut_off",
+                warning + (cause and f"; {cause}") + ("" if self._client.connected else alone),
             )
 
     def _end_method(self) -> None:
@@ -462,7 +469,7 @@ class WorkerProcess(Process, Worker):
             is_working=self._is_working,
             warn=ctx.warn_once,
         )
-        ctx.advice = MethodAdvice(self._method, self._warn, self._seems_sound, knows_faults=False)
+        ctx.advice = MethodAdvice(self._method, notify, self._seems_sound, knows_faults=False)
         return ctx
 
     def _norm_board(self) -> StatusNormBoard:
@@ -534,9 +541,10 @@ class WorkerProcess(Process, Worker):
 
             kept = await self._in_thread("reading its own checkpoints", take_over)
             if kept is not None:
-                self._warn(
+                notify(
+                    "resumes_earlier",
                     f"the run resumes from round {entry.round}, before this worker's newest "
-                    f"checkpoint, which is kept in {kept}"
+                    f"checkpoint, which is kept in {kept}",
                 )
         about = {"donor": entry.donor, "round": entry.round, "seconds": seconds}
         self._events("joined", {**about, "digest": await self._event_digest(state)})
@@ -708,10 +716,11 @@ class WorkerProcess(Process, Worker):
         self._equal_works = last, count
         if before < last < count and not self._warned_of_equal_work:
             self._warned_of_equal_work = True
-            self._warn(
+            notify(
+                "same_batches",
                 "two workers have sent the same outer gradient: they train on the same batches, "
                 "and one of them adds nothing. Give each its own part of the data, by its index "
-                "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)"
+                "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)",
             )
 
     def _earlier_failure(self) -> str | None:

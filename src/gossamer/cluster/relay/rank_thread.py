@@ -42,7 +42,7 @@ class TunnelThread:
         self._thread.join(_END_S)
 
     async def _run(self, settings: TunnelSettings, host: str, public_host: str) -> None:
-        tunnels = Tunnels(settings, warn=None)
+        tunnels = Tunnels(settings, is_quiet=True)
         try:
             server, address = new_server(
                 tunnels.handlers(),

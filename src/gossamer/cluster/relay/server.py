@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -33,6 +32,7 @@ from gossamer.cluster.relay.protocol import (
     packed,
     request_of,
 )
+from gossamer.notices import notify
 
 WINDOW_BYTES = 2 << 20  # of each stream to a relay; several tunnels fill a high-latency link
 TUNNELS_MAX = 128  # of one caller to data ports, and as many to gRPC servers
@@ -40,7 +40,6 @@ PORTS_MAX = 512  # of one member, whose ranks have one each
 _CONNECTIONS_MAX = 16384
 _ANSWER_KEEPALIVES = 2  # in which a port's owner may connect again, and answer a call
 _WARNINGS_MAX = 1000
-_log = logging.getLogger(__name__)
 
 
 def relay_connections(members: int) -> int:
@@ -260,5 +259,5 @@ class RelayService:
     ) -> None:
         if text not in self._warned and len(self._warned) < _WARNINGS_MAX:
             self._warned.add(text)
-            _log.warning("the relay refused a request: %s (said once)", text)
+            notify("relay_refused", f"the relay refused a request: {text} (said once)")
         await context.abort(code, text)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import logging
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal, get_args
@@ -18,12 +17,12 @@ from gossamer.cluster.relay.dialer import BY_RELAY, DIRECT, Dialer, Path, Target
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Pipe, SocketPipe, Tasks, splice
 from gossamer.cluster.relay.protocol import TUNNEL, MemberPort, NoPath, ServerAway, TunnelSettings
+from gossamer.notices import notify
 
 PathKind = Literal["direct", "tunnel", "relayed"]  # the best first
 
 _REVIEW_S = 600.0  # after which a better path is sought for what is relayed
 _FLUSH_S = 1.0  # for the last answers of a process that ends
-_log = logging.getLogger(__name__)
 
 
 def worst_path(kinds: Iterable[PathKind]) -> PathKind:
@@ -35,17 +34,14 @@ class Tunnels:
     """The tunnels of one process. For the thread of its event loop, unless a method says otherwise.
 
     Args:
-        warn: tells the user of slower paths. Waits are logged, as a user's loop shows a warning
-            only after its wait. None: nothing is said, as another rank of the site says it.
+        is_quiet: leave the notices of slower paths and waits to the site's rank 0.
     """
 
     _loop: asyncio.AbstractEventLoop
 
-    def __init__(
-        self, settings: TunnelSettings, warn: Callable[[str], object] | None = _log.warning
-    ) -> None:
+    def __init__(self, settings: TunnelSettings, *, is_quiet: bool = False) -> None:
         self.settings = settings
-        self._warn = warn
+        self._is_quiet = is_quiet
         self._tasks, self._copies = Tasks(), Tasks()
         self._is_review_due = asyncio.Event()
         self._listener = PortListener(settings, self._copies, self._is_review_due.set)
@@ -191,13 +187,12 @@ class Tunnels:
             was_direct = self._dialer.paths.get(target) == DIRECT
             if was_direct or self._loop.time() - since_s >= timeout_s:
                 raise NoPath(str(error)) from None
-            if is_new and target in self._dialer.paths and self._warn is not None:
-                _log.warning(
-                    "%s is reached through a relay, and none answers (%s); transfers wait for up "
-                    "to %g s",
-                    label_of(owner),
-                    str(error).rpartition(BY_RELAY)[2],
-                    timeout_s,
+            if is_new and target in self._dialer.paths and not self._is_quiet:
+                notify(
+                    "no_relay",
+                    f"{label_of(owner)} is reached through a relay, and none answers "
+                    f"({str(error).rpartition(BY_RELAY)[2]}); transfers wait for up to "
+                    f"{timeout_s:g} s",
                 )
             raise
         else:
@@ -228,9 +223,9 @@ class Tunnels:
             )
 
     def _say_once(self, message: str) -> None:
-        if message not in self._said and self._warn is not None:
+        if message not in self._said and not self._is_quiet:
             self._said.add(message)
-            self._warn(message)
+            notify("slower_path", message)
 
     async def _review(self) -> None:
         """Move relayed connections to better paths: now and then, and when a relay has come."""

@@ -25,7 +25,7 @@ import logging
 import shutil
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -57,6 +57,7 @@ from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.states import upgrade_state
+from gossamer.notices import notify
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather
@@ -140,7 +141,6 @@ class Checkpoints:
     Args:
         root: folder of this process.
         run_id: the id of the run that they belong to.
-        warn: called with a message for each damaged one.
     """
 
     stem: ClassVar[str]
@@ -153,11 +153,9 @@ class Checkpoints:
         self,
         root: Path,
         run_id: str | None = None,
-        warn: Callable[[str], None] = _log.warning,
     ) -> None:
         self.root = root
         self.run_id = run_id
-        self._warn = warn
         self.retention = Retention(self.kept)
         self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
         self.generation = 0  # of those that are saved from now on
@@ -220,7 +218,7 @@ class Checkpoints:
                     self._documents[number] = read_sealed(self._folder(number), with_files=False)
             except CheckpointError as error:
                 self._documents[number] = None
-                self._warn(f"{error}; this checkpoint is left out")
+                notify("checkpoint_damaged", f"{error}; this checkpoint is left out")
         return self._documents[number] is not None
 
     def _document(self, number: int) -> dict[str, Any]:
@@ -317,7 +315,9 @@ class Checkpoints:
             self._acquire_lock()
         if self._lock is not None:
             for folder in sweep(self.root, self.stem):
-                self._warn(f"{folder} has no state.json; this checkpoint is removed")
+                notify(
+                    "checkpoint_damaged", f"{folder} has no state.json; this checkpoint is removed"
+                )
 
     @profiled("checkpoint_write")
     def write(self, snapshot: Snapshot) -> Path:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections import deque
 from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
 from gossamer.errors import CheckpointError, UnknownVersion
-from gossamer.events import ENDINGS, INCIDENTS
+from gossamer.events import ENDINGS, INCIDENTS, NOTICES
+from gossamer.notices import notify
 from gossamer.utils.metrics_file import MetricsFile
 
+_EARLY_MAX = 1000  # events kept from before the process has a state
 _HAS_STATE = ("joined", "boundary", "back", "merged", "end")
 
 
@@ -25,18 +27,16 @@ class Journal:
     Args:
         root: the process's folder.
         about: the fields of the "start" event.
-        warn: called once while the file cannot be written; the events until then are missing.
     """
 
-    def __init__(self, root: Path, about: dict[str, Any], warn: Callable[[str], None]) -> None:
+    def __init__(self, root: Path, about: dict[str, Any]) -> None:
         self._file = MetricsFile(root)
         self.path = self._file.path
         self._about = about
-        self._warn = warn
         self._fold: RunFold | None = None
         self._clock = RunClock()
         self._offset_s = time.time() - time.monotonic()
-        self._early: list[tuple[str, dict[str, Any]]] = []  # from before it had a state
+        self._early: deque[tuple[str, dict[str, Any]]] = deque(maxlen=_EARLY_MAX)
         self._has_failed = False
         self.generation = 0
         self.earlier_loss: float | None = None
@@ -53,12 +53,15 @@ class Journal:
                 self._open()
             if self._fold is not None:
                 self._note(self._fold, kind, fields)
-            elif kind in ("held_out", *INCIDENTS) and not self._has_failed:
+            elif kind in ("held_out", *NOTICES, *INCIDENTS) and not self._has_failed:
                 self._early.append((kind, fields))
         except (OSError, CheckpointError, UnknownVersion) as error:
             if not self._has_failed:
                 self._has_failed = True
-                self._warn(f"cannot write {self.path}: {error}; the run continues without it")
+                notify(
+                    "journal_failed",
+                    f"cannot write {self.path}: {error}; the run continues without it",
+                )
 
     def _open(self) -> None:
         earlier, run_id = None, None
@@ -74,7 +77,7 @@ class Journal:
         self._write("start", self._about)
         self._fold = RunFold(1, earlier, keeps=False)
         while self._early:
-            self._write(*self._early.pop(0))
+            self._write(*self._early.popleft())
 
     def _note(self, fold: RunFold, kind: str, fields: dict[str, Any]) -> None:
         if kind == "boundary":

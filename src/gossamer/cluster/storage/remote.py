@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +25,7 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback
+from gossamer.notices import channel_initializer, notify
 from gossamer.utils.checkpoint_folders import (
     STATE,
     appear,
@@ -79,24 +80,20 @@ class UrlCopy:
     """Copies a process's folder to a URL in a separate thread, and fetches checkpoints from there.
 
     The URL has the checkpoints of `retention`, whose `state.json` is written last, and the other
-    files of the folder. If a copy fails, `warn` is called, and the next copy tries again. Each copy
+    files of the folder. If a copy fails, the user is told, and the next copy tries again. Each copy
     removes what killed ones have left.
 
     Args:
         home: the folder and the URL.
         stem: the beginning of the checkpoints' names.
-        warn: called with the text of each error, in the thread.
         other_files: False: only the checkpoints are copied.
     """
 
-    def __init__(
-        self, home: Home, *, stem: str, warn: Callable[[str], None], other_files: bool = True
-    ) -> None:
+    def __init__(self, home: Home, *, stem: str, other_files: bool = True) -> None:
         assert home.url is not None
         self._folder = home.folder
         self._stem = stem
         self._has_other_files = other_files
-        self._warn = warn
         self._store = UrlStore(home.url)
         self.url = self._store.shown
         self.retention = Retention(2)
@@ -104,7 +101,7 @@ class UrlCopy:
         self._milestones: dict[str, bytes] = {}  # their `state.json`, which is read only once
         self._rollbacks: Sequence[Rollback] = ()  # that the next copy applies
         self._may_have_uploads = True  # unfinished ones, of a killed process or a failed copy
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gossamer-copies")
+        self._thread = ThreadPoolExecutor(1, "gossamer-copies", channel_initializer())
         self._held = home.folder / ".copying"
         self._next: Future[None] | None = None
         self._unusable: set[str] = set()  # damaged checkpoints, which are not offered again
@@ -149,7 +146,9 @@ class UrlCopy:
         """Wait until all pushed files are copied, or the last copy has failed repeatedly."""
         ended = asyncio.get_running_loop().run_in_executor(None, self._finish)
         while not (await asyncio.wait([ended], timeout=WARN_EVERY_S))[0]:
-            self._warn(f"still copying to {self.url}; this process ends when that is done")
+            notify(
+                "upload_slow", f"still copying to {self.url}; this process ends when that is done"
+            )
 
     def _finish(self) -> None:
         """Wait for the last copy. No later one makes up for it, so a failed one is repeated."""
@@ -163,9 +162,11 @@ class UrlCopy:
     def _warn_of_failure(self, copied: Future[None]) -> None:
         error = copied.exception()
         if error is not None:
-            self._warn(
+            notify(
+                "upload_failed",
                 f"cannot copy to {self.url} ({self._store.describe(error)}); the run continues, "
-                f"and {self._folder} has everything"
+                f"and {self._folder} has everything",
+                severity="error",
             )
 
     def _copy(self) -> None:
@@ -204,10 +205,11 @@ class UrlCopy:
         try:
             self._store.abort_uploads()
         except PermissionError as error:
-            self._warn(
+            notify(
+                "uploads_left_over",
                 f"cannot remove unfinished uploads at {self.url} ({self._store.describe(error)}); "
                 f"allow s3:ListBucketMultipartUploads and s3:AbortMultipartUpload, or give the "
-                f"bucket a lifecycle rule for them"
+                f"bucket a lifecycle rule for them",
             )
 
     def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
@@ -295,7 +297,10 @@ class UrlCopy:
         """
         fetched = self._thread.submit(self._store.attempt, lambda: self._fetch(damaged))
         while not wait([fetched], timeout=WARN_EVERY_S).done:
-            self._warn(f"still reading {self.url}; this process joins the run when that is done")
+            notify(
+                "download_slow",
+                f"still reading {self.url}; this process joins the run when that is done",
+            )
         error = fetched.exception()
         if error is None:
             return
@@ -307,7 +312,7 @@ class UrlCopy:
                 f"{message}, and without its checkpoints the run might start again from the "
                 f"beginning; try again, or choose another URL"
             )
-        self._warn(message)
+        notify("download_failed", message)
 
     def fetch(self, name: str) -> None:
         """Fetch an older checkpoint, if the URL has it whole. Raises `CheckpointError`."""
@@ -320,7 +325,7 @@ class UrlCopy:
         fetched = self._thread.submit(self._store.attempt, work)
         while not wait([fetched], timeout=WARN_EVERY_S).done:
             beat()
-            self._warn(f"still reading {name} from {self.url}")
+            notify("download_slow", f"still reading {name} from {self.url}")
         if (error := fetched.exception()) is not None:
             raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
 
@@ -348,7 +353,10 @@ class UrlCopy:
             read_sealed(temporary)
             appear(temporary, self._folder / name)
         except CheckpointError as error:
-            self._warn(f"{error}; so is its copy at {self.url}; trying an older checkpoint")
+            notify(
+                "checkpoint_damaged",
+                f"{error}; so is its copy at {self.url}; trying an older checkpoint",
+            )
             return False
         finally:
             remove(temporary)

@@ -9,7 +9,6 @@ exports and for the launcher's final model.
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,10 +20,9 @@ from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX, worker_name
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -127,8 +125,10 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
                     f"it has no model since the rollback to round {back[-1].to_round}"
                 )
             if back and (chosen[0].generation or 0) < back[-1].generation:
-                _log.warning(
-                    "the run went back to round %d, as %s records", back[-1].to_round, record
+                notify(
+                    "rolled_back",
+                    f"the run went back to round {back[-1].to_round}, as {record} records",
+                    severity="info",
                 )
             return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
         verified.update(chosen)
@@ -201,7 +201,7 @@ def _is_valid(model: SavedModel) -> bool:
         if not model.is_final:
             read_sealed(model.path.parent)
     except CheckpointError as error:
-        _log.warning("%s; this checkpoint is left out", error)
+        notify("checkpoint_damaged", f"{error}; this checkpoint is left out")
         return False
     return True
 
@@ -242,7 +242,7 @@ def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
     last = max((model.rounds or 0 for model in known), default=0)
     if finals := [model for model in known if model.is_final and model.rounds == last]:
         if all(model.failure for model in finals):
-            _log.warning("no worker has a sound result: %s", finals[0].failure)
+            notify("no_sound_result", f"no worker has a sound result: {finals[0].failure}")
         return [model for model in finals if not model.failure] or finals
     checkpoints = [model for model in known if not model.is_final]
     records = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import logging
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from gossamer.notices import notify
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.sharding.crc import PartialCrc, own_pieces
 from gossamer.utils.pieces import PIECE_BYTES
@@ -30,7 +30,6 @@ Located = Sequence[tuple[int, ShardedTensor]]
 
 UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file would look like a hang
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
-_log = logging.getLogger(__name__)
 
 
 def write_shards(path: Path, tensors: Located) -> int:
@@ -73,10 +72,11 @@ def _blind_ranks(group: ShardGroup, name: str, mode: str) -> list[int]:
 
 @cache  # once
 def _warn_of_relay(ranks: tuple[int, ...]) -> None:
-    _log.warning(
-        "rank %s of this site cannot open the files in its folder, so rank 0 writes and "
-        "reads those parts; on a file system that all ranks share, saving and loading are faster",
-        ", ".join(map(str, ranks)),
+    notify(
+        "folder_not_shared",
+        f"rank {', '.join(map(str, ranks))} of this site cannot open the files in its folder, so "
+        f"rank 0 writes and reads those parts; on a file system that all ranks share, saving and "
+        f"loading are faster",
     )
 
 

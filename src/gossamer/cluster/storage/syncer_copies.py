@@ -5,7 +5,7 @@ Merges follow each other within steps, so copying each would fill the link for t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
@@ -17,12 +17,10 @@ from gossamer.membership.protocol import Rollback
 class SyncerCopies:
     """Adds the last merge to `of_rounds`, the copy of the folder. The two never work at once."""
 
-    def __init__(
-        self, home: Home, rounds: SyncerRounds, of_rounds: UrlCopy, warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, home: Home, rounds: SyncerRounds, of_rounds: UrlCopy) -> None:
         self._rounds = rounds
         self._of_rounds = of_rounds
-        self._of_merges = UrlCopy(home, stem=SyncerCheckpoints.stem, warn=warn, other_files=False)
+        self._of_merges = UrlCopy(home, stem=SyncerCheckpoints.stem, other_files=False)
         self._of_merges.retention = Retention(1)
 
     def bring_back(self, *, others_train: bool) -> None:

@@ -34,10 +34,9 @@ class SyncerRounds(Checkpoints):
     def __init__(
         self,
         merges: SyncerCheckpoints,
-        warn: Callable[[str], None],
         fetch: Callable[[str], None] | None = None,
     ) -> None:
-        super().__init__(merges.root, merges.run_id, warn)
+        super().__init__(merges.root, merges.run_id)
         self.merges = merges
         self._fetch = fetch
         self._passed: dict[int, int] = {}  # rounds by learner

@@ -41,6 +41,7 @@ from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
+from gossamer.notices import notify
 from gossamer.runtime.interfaces import Key
 
 R = TypeVar("R")
@@ -59,7 +60,6 @@ class Tape:
     Args:
         path: the file; a restarted process appends to it.
         about: what a replay has to know of this process.
-        warn: called once where the file cannot be written; the run continues without it.
         is_replayable: false for a user's loop, whose tape only tells the run's events.
     """
 
@@ -67,12 +67,10 @@ class Tape:
         self,
         path: Path,
         about: dict[str, Any],
-        warn: Callable[[str], None],
         *,
         is_replayable: bool = True,
     ) -> None:
         self.path = path
-        self._warn = warn
         self._about = {"version": TAPE_VERSION, "time_s": time.time(), **about}
         self._file: int | None = None
         self._has_failed = False
@@ -153,7 +151,7 @@ class Tape:
     def _fail(self, error: Exception) -> None:
         self._has_failed = True
         self._close()
-        self._warn(f"cannot write {self.path}: {error}; this run cannot be replayed")
+        notify("tape_failed", f"cannot write {self.path}: {error}; this run cannot be replayed")
 
     def leave(self) -> None:
         self._sends += 1

@@ -37,6 +37,7 @@ from gossamer.cluster.transport.wire import (
     Refused,
     new_payload,
 )
+from gossamer.notices import notify
 from gossamer.sharding import Placement
 
 _log = logging.getLogger(__name__)
@@ -91,20 +92,16 @@ class DataPath:
     Args:
         label: its name in messages.
         advertise: where peers connect to its gRPC server; None: at `address`.
-        warn: tells the user.
 
     Attributes:
         address: where its gRPC server listens, once it does.
     """
 
-    def __init__(
-        self, label: str, ends: DataEnds, advertise: str | None, warn: Callable[[str], object]
-    ) -> None:
+    def __init__(self, label: str, ends: DataEnds, advertise: str | None) -> None:
         self.address = ""
         self.ends = ends
         self._label = label
         self._advertise = advertise
-        self._warn = warn
         self._has_warned = False
         self._number: int | None = None  # of the data port, if the user has chosen it
         self._behind: str | None = None  # the gRPC server, if peers connect to no other port
@@ -207,7 +204,7 @@ class DataPath:
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._warn(message)
+            notify("data_port_unreachable", message)
 
     # ------------------------------------------------------------------------------------ receiving
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -55,7 +54,6 @@ from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
 from gossamer.sharding import ShardGroup
 
-_log = logging.getLogger(__name__)
 _RPCS_MAX = 4096
 _TUNNELS_MAX = 1024
 _STREAMS_SLACK = 64  # a sender may start again before its broken streams are noticed
@@ -85,7 +83,6 @@ class GrpcTransport(Transport, Mail):
             from and to them, as `ShardedTensor`s.
         dial: opens the connections of the data path.
         tunnels: lead to and from peers that cannot be dialled, after `open_tunnels`.
-        warn: tells the user of a problem that only slows the run.
 
     Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
     methods in the event loop's thread.
@@ -109,7 +106,6 @@ class GrpcTransport(Transport, Mail):
         ranks: ShardGroup | None = None,
         dial: Dial = dial_tcp,
         tunnels: TunnelSettings | None = None,
-        warn: Callable[[str], object] = _log.warning,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
@@ -138,14 +134,14 @@ class GrpcTransport(Transport, Mail):
         self._sendings: dict[Sending, None] = {}
         self._background: dict[asyncio.Task[None], None] = {}
         self._advertise = advertise
-        self._tunnels = None if tunnels is None else Tunnels(tunnels, warn)
+        self._tunnels = None if tunnels is None else Tunnels(tunnels)
         ends = DataEnds(credentials, self._limits, self._up, self._down, dial, self._tunnels)
         if ranks is None:
-            self._data_path = DataPath(label, ends, advertise, warn)
+            self._data_path = DataPath(label, ends, advertise)
         else:
             check(copier is not None, "the transport of a site has a copier")
             assert copier is not None
-            self._data_path = SitePath(label, ends, advertise, warn, group=ranks, fail=copier.fail)
+            self._data_path = SitePath(label, ends, advertise, group=ranks, fail=copier.fail)
         self._sender = Sender(
             self._limits.keepalive,
             delay_s,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -49,8 +48,8 @@ from gossamer.cluster.transport.wire import (
     pack_reply,
     parse_header,
 )
+from gossamer.notices import notify
 
-_log = logging.getLogger(__name__)
 _WARNINGS_MAX = 1000  # distinct warnings of one process
 _STREAMS_SLACK = 64
 _RETRIED = (Reason.TRUNCATED, *NOT_PUSHED)  # a broken connection looks like the first
@@ -329,10 +328,8 @@ class Receiver:
             return  # a relay or a proxy may end a connection at any time
         if (refused.reason, peer) not in self._warned and len(self._warned) < _WARNINGS_MAX:
             self._warned.add((refused.reason, peer))
-            _log.warning(
-                "%s refused a message of %s: %s (%s; said once)",
-                self._label(self.worker),
-                peer,
-                refused,
-                kind,
+            notify(
+                "message_refused",
+                f"{self._label(self.worker)} refused a message of {peer}: {refused} ({kind}; said"
+                f" once)",
             )

@@ -90,12 +90,11 @@ class SitePath(DataPath):
         label: str,
         ends: DataEnds,
         advertise: str | None,
-        warn: Callable[[str], object],
         *,
         group: ShardGroup,
         fail: Callable[[BaseException], None],
     ) -> None:
-        super().__init__(label, ends, advertise, warn)
+        super().__init__(label, ends, advertise)
         self._group = group
         self._fail = fail
         self._rate = ends.up.rate
