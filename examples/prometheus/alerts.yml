@@ -24,6 +24,38 @@ groups:
         annotations:
           summary: "{{ $labels.site }} is lost. `gossamer status` says why."
 
+      - alert: GossamerNoExchange
+        expr: |
+          gossamer_site_exchange_age_seconds > on (job, instance) group_left
+            300 + 5 * (gossamer_round_duration_seconds or 3600 * gossamer_run_active)
+          and on (job, instance) gossamer_run_active == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }} no longer merges or mixes. See `gossamer status`."
+
+      - alert: GossamerNoCheckpoint
+        expr: |
+          gossamer_site_checkpoint_age_seconds > on (job, instance) group_left
+            300 + 2 * gossamer_checkpoint_interval_rounds
+              * (gossamer_round_duration_seconds or 3600 * gossamer_run_active)
+          and on (job, instance) gossamer_run_active == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }} saves no checkpoints. Check its disk."
+
+      - alert: GossamerNoUpload
+        expr: |
+          gossamer_site_upload_age_seconds > on (job, instance) group_left
+            1800 + 2 * gossamer_checkpoint_interval_rounds
+              * (gossamer_round_duration_seconds or 3600 * gossamer_run_active)
+          and on (job, instance) gossamer_run_active == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }} copies no checkpoints to its URL. See `gossamer status`."
+
       - alert: GossamerUpdateRejected
         expr: |
           gossamer_site_rejection_age_seconds < 900 and on (job, instance) gossamer_run_active == 1

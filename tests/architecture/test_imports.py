@@ -83,7 +83,7 @@ LAYERS = {
         {"__init__", "__main__"},
     ],
     "gossamer.cluster": [
-        {"outcome"},
+        {"outcome", "progress_lines"},
         {"net", "changes"},
         {"relay"},
         {"settings", "transport"},

@@ -18,6 +18,7 @@ from gossamer import cli
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.errors import Interrupted
 from gossamer.membership.drain import LONG_ROUND_S
+from harnesses import launching
 from harnesses.joining import coordinator
 from harnesses.processes import PATIENCE_S, Cluster
 
@@ -150,7 +151,7 @@ def test_a_launched_run_is_stopped_from_elsewhere(
     with log.open("w") as file:
         launcher = subprocess.Popen(command, stderr=file, stdout=file)
     try:
-        wait_for("round 2/")
+        launching.wait_for(log, lambda _: launching.rounds_done(Path("run")) >= 2, launcher)
         subprocess.run([COLD_PYTHON, "-c", STATUS_WITHOUT_TORCH], check=True, capture_output=True)
         assert cli.run(["drain", "run", "1"]) == 0
         wait_for("worker 1 has shut down")

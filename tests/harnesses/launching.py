@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from gossamer.report.run_folder import RunFolder
+
 PATIENCE_S = 240.0
 
 
@@ -20,3 +22,10 @@ def wait_for(path: Path, condition: Callable[[str], bool], process: Any) -> str:
 
 
 PROGRAM = str(Path(__file__).with_name("site_program.py"))
+
+
+def rounds_done(folder: Path) -> int:
+    """The rounds that all workers of a launched run have done; its console shows only some."""
+    events = RunFolder(folder).events() if (folder / "metrics.jsonl").exists() else []
+    done = {e.get("worker"): e["round"] for e in events if e["kind"] in ("round", "reported")}
+    return int(min(done.values(), default=0))

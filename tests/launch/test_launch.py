@@ -39,12 +39,12 @@ from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
-from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.cluster_view import ClusterView
 from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from harnesses.launching import PATIENCE_S, wait_for
+from harnesses.launching import PATIENCE_S, rounds_done, wait_for
 
 
 def recipe_of(**sections: Any) -> Recipe:
@@ -526,13 +526,6 @@ def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
     assert "worker 0: 1 repeated average, 7 failed exchanges" in text
 
 
-def test_a_round_as_a_line() -> None:
-    event = {"round": 2, "train_loss": None, "workers": 3, "utilization": 0.5,
-             "bytes_sent_total": 1e6, "time_s": 60.0}  # fmt: skip
-    assert round_line(event, 8) == "round 2/8 · 3 workers · 50.0% utilised · 1 MB sent · 1.0 min"
-    assert " · 1 worker · " in round_line({**event, "workers": 1}, 8)
-
-
 class Pretrained(nn.Linear):
     """A model of Hugging Face's kind."""
 
@@ -603,7 +596,7 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
     told = capsys.readouterr()
     assert "as fast as the machines and links allow, and ignores timing.step_time" in told.err
     summary = json.loads(told.out)
-    assert "round 3/3" in told.err
+    assert "round 3 done (of 3)" in told.err
     assert command("train", *recipe, "--out", "sim") == 0
     simulated = RunFolder(folder / "sim").summary()
     for key in SAME:
@@ -649,7 +642,7 @@ def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> No
     with log.open("w") as file:
         launcher = subprocess.Popen([sys.executable, "-m", "gossamer", *arguments], stderr=file)
     try:
-        wait_for(log, lambda text: "round 2/" in text, launcher)
+        wait_for(log, lambda _: rounds_done(folder / "run") >= 2, launcher)
         started = RunFolder(folder / "run").events("started")
         launcher.terminate()
         wait_for(log, lambda text: "stopping" in text, SimpleNamespace(poll=lambda: None))
@@ -681,7 +674,7 @@ def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: 
             [sys.executable, "-m", "gossamer", *arguments], stderr=file, stdout=file
         )
     try:
-        wait_for(log, lambda text: "round 2/" in text, launcher)
+        wait_for(log, lambda _: rounds_done(folder / "run") >= 2, launcher)
         events = [json.loads(x) for x in (folder / "run/metrics.jsonl").read_text().splitlines()]
         place = next(e["place"] for e in events if e["kind"] == "started" and e["worker"] == 1)
         subprocess.run(["kill", "-9", place.removeprefix("process ")], check=True)

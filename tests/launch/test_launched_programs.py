@@ -44,7 +44,9 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
             [*command, "--", "python", PROGRAM, "3"], stderr=file, stdout=file
         )
     try:
-        text = wait_for(tmp_path / "log", lambda text: "round 3/6" in text, launcher)
+        text = wait_for(
+            tmp_path / "log", lambda text: "round 3 done (of 6) · step 3" in text, launcher
+        )
         launcher.send_signal(signal.SIGINT)
         assert launcher.wait(PATIENCE_S) == 130
     finally:
@@ -57,6 +59,7 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     summary = json.loads(capsys.readouterr().out)
     assert summary["rounds"] == 6 and summary["workers"] == 2
     assert "its node" in Path("run/worker-001/log.txt").read_text()
+    assert "resumes after round 3, step 3" in Path("run/worker-001/log.txt").read_text()
     assert len(list(Path("run").glob("worker-*/model/*.safetensors"))) == 2
     assert cli.run(["launch", "--resume", "run"]) == 2
     assert "has finished" in capsys.readouterr().err

@@ -70,7 +70,7 @@ def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
     asked = ["--method", "diloco:inner_steps=1", "--workers", "3", "--rounds", "60", "--gpus", "1"]
     log = tmp_path / "log"
     with launched(tmp_path, environment, *asked, "--", *program) as launcher:
-        text = wait_for(log, lambda text: "round 2/" in text, launcher)
+        text = wait_for(log, lambda text: "round 2 done" in text, launcher)
         hosts = dict(re.findall(r"worker (\d) is process \d+ on (\S+)", text))
         assert sorted(hosts.values()) == [*HOSTS]
         assert len(re.findall(r"it sees GPU \d\n", text)) == 3

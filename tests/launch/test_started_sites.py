@@ -131,7 +131,8 @@ def test_a_recipe_with_a_syncer_finishes_and_trains_on(
         machines.await_line(COORDINATOR, "coordinator at")
         machines.start(SITE, "recipe.toml", "--listen=0.0.0.0:0")
         log = machines.end(SITE, 0)
-        assert "cannot connect" not in log and ("round 1 done" in log) == (rounds == 2)
+        assert "cannot connect" not in log and f"round {rounds} done" in log
+        assert ("resumes after round 2" in log) == (rounds != 2)
         assert "syncer 0 is done" in machines.end(COORDINATOR, 0)
     monkeypatch.setattr(site_session, "ASK_S", 0.1)
     again = gossamer("start", SITE, "recipe.toml", "--json").json

@@ -51,10 +51,8 @@ def test_an_event_without_a_sentence_shows_its_fields() -> None:
     assert event_line("warning", {"message": "full disk"}) == "warning: full disk"
 
 
-def test_a_syncer_tells_how_much_it_has_merged_and_sent() -> None:
+def test_a_syncer_tells_how_much_it_has_sent() -> None:
     figures = {"time_s": 0.0, "bytes_sent": 1_973_609}
-    merged = event_line("merged", {"merge": 23, "digest": "878ae8d1", **figures})
-    assert merged == "merge 23 done: 1.97 MB sent"
     assert event_line("stopped", figures) == "stopped: 1.97 MB sent"
 
 

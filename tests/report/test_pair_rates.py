@@ -15,7 +15,6 @@ from gossamer import cli
 from gossamer.cluster.storage.journal import Journal
 from gossamer.membership.pair_selection import most_telling
 from gossamer.membership.protocol import PAIRS_SHOWN, PairRate
-from gossamer.report.event_lines import event_line
 from gossamer.report.pair_rates import Pair, pairs_of_events, rate_table
 from harnesses.coordinators import Worker, running
 
@@ -51,7 +50,6 @@ def test_the_processes_of_a_worker_are_summed_and_the_events_of_one_are_not() ->
         event("worker 0", "second", {"worker 1": (20, 2, "relayed")}),
     ]
     assert pairs_of_events(events) == [Pair("worker 1", "worker 0", 30 * MBIT, "relayed")]
-    assert event_line("rates", events[2]) == "rates: 10 Mbit/s from worker 1; relayed: worker 1"
 
 
 def test_the_largest_matrix_fits_into_80_columns() -> None:

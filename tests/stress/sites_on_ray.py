@@ -53,7 +53,7 @@ def launched(
     while launcher.poll() is None and time.monotonic() < due_s:
         time.sleep(0.1)
         text = log.read_text()
-        if (folder / "kill").exists() and not killed and "round 1/5" in text:
+        if (folder / "kill").exists() and not killed and "done (of 5)" in text:
             (lost,) = re.findall(r"worker (\d) is process \d+ on 127.0.0.3", text)
             os.kill(int(re.findall(rf"{lost} \| node (\d+)", text)[0]), signal.SIGKILL)
             killed = True

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"
+# Events that come all the time. The progress lines and `gossamer status` have their figures.
+ROUTINE = ("boundary", "merged", "rates", "held_out", "disagreement")
 
 CertsOption = Annotated[
     Path | None,
@@ -177,6 +179,7 @@ def coordinator(
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.net.certs import describe_peer
     from gossamer.cluster.net.sockets import allow_many_sockets
+    from gossamer.cluster.progress_lines import print_progress
     from gossamer.deployment import coordinator_of, credentials_of
 
     check_metrics_address(metrics)
@@ -203,7 +206,9 @@ def coordinator(
         serve, settings, credentials=credentials, listener=listener, on_start=print_address
     )
 
-    status = asyncio.run(_until_signal(partial(serving, metrics=metrics)))
+    status = asyncio.run(
+        _until_signal(partial(serving, metrics=metrics, show_progress=print_progress))
+    )
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
@@ -473,6 +478,10 @@ def _check_writable(folder: Path) -> None:
 
 def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -> None:
     """Run a process to its end, and report the result to the launcher or the user."""
+    from gossamer.cluster.progress_lines import print_progress
+
+    if not (tied or is_supervised()):  # else another process may have the same console
+        process.show_progress = print_progress
     if not tied:
         print_note(f"joining the run of the coordinator at {coordinator}")
     try:
@@ -559,6 +568,8 @@ def print_event(kind: str, fields: dict[str, Any], *, name: Callable[[int], str]
     """Write an event as one line to stderr, with the time; `name` as in `event_line`."""
     if kind == "warning":
         return  # it was logged as a notice
+    if kind in ROUTINE:
+        return
     with contextlib.suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
         print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
 

@@ -25,7 +25,7 @@ from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.outer.rule import OuterValues, outer_values_in
 from gossamer.recipe.loading import Recipe
-from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.cluster_view import ClusterView
 from gossamer.report.journals import GatheredRun, journals_in, thinning_reader
 from gossamer.report.records import gathered_record
 from gossamer.report.run_folder import (
@@ -362,9 +362,7 @@ class ProgramSession(Session):
                 self._record("end", {"worker": row.worker, "round": row.rounds_completed})
 
     def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
-        if not self._view.is_live:  # the status has no loss of the rounds between two looks
-            newest = events[-1] | {"workers": len(taking_part)}
-            self._view.say(round_line(newest, self._plan.asked.rounds))
+        """Record nothing, as the programs' journals have the rounds."""
 
     def _folded(self) -> dict[str, Any]:
         """Return the run's figures as a report has them; from the status if it cannot be read."""

@@ -25,7 +25,7 @@ from gossamer.measure.replicas import averaged_state, is_measured_first, measure
 from gossamer.membership.lineage import restrict, series_of
 from gossamer.membership.protocol import Role
 from gossamer.recipe.loading import Recipe
-from gossamer.report.cluster_view import ClusterView, round_line
+from gossamer.report.cluster_view import ClusterView
 from gossamer.report.progress import evaluation_lines
 from gossamer.report.run_folder import RunFolder, check_folder_version
 from gossamer.runtime.memory import free_bytes
@@ -132,8 +132,6 @@ class RecipeSession(Session):
     def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
         for event in events:
             self._record("round", event)
-            if not self._view.is_live:
-                self._view.say(round_line(event, self._num_rounds))
             due = self._plan.recipe.measure.due(event["round"], self._num_rounds)
             if due and event["round"] < self._num_rounds and not self._stop.is_set():
                 work = self._measure(event, taking_part)

@@ -14,6 +14,7 @@ from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer
+from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
@@ -102,7 +103,7 @@ class Session(ABC):
 
     @abstractmethod
     def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
-        """Show the rounds that the run has newly completed."""
+        """Record the rounds that the run has newly completed."""
 
     @abstractmethod
     async def _finish(self) -> dict[str, Any]:
@@ -130,7 +131,9 @@ class Session(ABC):
             )
             with signals_call(self._stop.set):
                 async with serving_metrics(self._coordinator, metrics, self._stop):
-                    await self._supervise()
+                    show = None if self._view.is_live else self._view.say
+                    with showing_progress(lambda: position_of(self._coordinator.status()), show):
+                        await self._supervise()
             await self._coordinator.stop_serving(0.2)
             if self._is_stopped and len(self._finished) < len(self._workers):
                 self._record_stop()

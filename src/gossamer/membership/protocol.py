@@ -347,6 +347,13 @@ class UpdateNorms(Message):
     is_off: bool = False
 
 
+class Age(Message):
+    """The time since a process last did one of `metrics.AGES`; at `count` 0, since it began."""
+
+    seconds: Seconds
+    count: Counter
+
+
 class Figures(Message):
     """A worker's statistics, which its reports carry and the status shows."""
 
@@ -361,6 +368,10 @@ class Figures(Message):
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
     ends_at_signal: bool = False  # it has got a signal, and does so
     trains: bool = False  # steps are under way
+    step: Counter = 0  # inner steps that are done
+    share_done: Annotated[float, Field(ge=0, le=1)] = 0.0  # of the run
+    ages: dict[Short, Age] = Field(default_factory=dict, max_length=16)
+    checkpoint_every: Counter = 0
     update_norms: UpdateNorms | None = None
 
 

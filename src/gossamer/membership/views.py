@@ -7,7 +7,15 @@ from collections.abc import Iterable, Sequence
 from gossamer.membership.eviction import cut_from, link_advice
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.pair_selection import most_telling
-from gossamer.membership.protocol import PAIRS_SHOWN, Event, LogState, Status, View, WorkerStatus
+from gossamer.membership.protocol import (
+    PAIRS_SHOWN,
+    Age,
+    Event,
+    LogState,
+    Status,
+    View,
+    WorkerStatus,
+)
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
@@ -210,6 +218,13 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
     )
 
 
+def ages_of(record: MemberRecord, now_s: float) -> dict[str, Age]:
+    """Return the ages of a running process, which grow on while it reports nothing."""
+    reported = record.figures.get("ages", {}) if record.phase == "running" else {}
+    passed_s = max(0.0, now_s - record.last_report_s)
+    return {name: Age(seconds=a.seconds + passed_s, count=a.count) for name, a in reported.items()}
+
+
 def _waits_for(
     record: MemberRecord, records: Sequence[MemberRecord], members: Iterable[int]
 ) -> tuple[int, ...]:
@@ -250,7 +265,7 @@ def _worker_status(
         round=record.round_started,
         rounds_completed=num_rounds if did_all else record.rounds_completed,  # reports lag
         progress_age_s=max(0.0, now_s - record.last_progress_s),
-        **record.figures,
+        **(record.figures | {"ages": ages_of(record, now_s)}),
         donor=record.entry.donor if joining and record.entry is not None else None,
         joiners=joiners,
         why="" if record.alive else record.reason,

@@ -1,4 +1,4 @@
-"""The progress of a cluster run: a live table on a terminal, else a line for each round."""
+"""The progress of a cluster run: a live table on a terminal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gossamer.report.tables import plain_table
 from gossamer.report.time_left import ROUNDS_TIMED, time_left_s
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
-from gossamer.utils.units import format_bytes, format_duration, format_workers
+from gossamer.utils.units import format_bytes, format_duration
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
 STYLES = {"running": "green", "joining": "yellow", "waiting": "yellow", "lost": "red"}
@@ -89,8 +89,10 @@ class ClusterView:
         since_s = time_s - self._ends[-1][1] if self._ends else 0.0
         left_s = time_left_s(self._ends, total - done, since_s)
         left = "" if left_s is None else f", about {format_duration(left_s)} left"
+        steps = [w["step"] for w in workers.values() if _trains(w) and w["step"]]
+        step = f", step {min(steps)}" if steps else ""
         head.add_row(
-            Text(printable(self.title), style="bold"), bar, f"{done} of {total} rounds{left}"
+            Text(printable(self.title), style="bold"), bar, f"{done} of {total} rounds{step}{left}"
         )
         parts: list[RenderableType] = [head]
         if status["note"]:
@@ -215,18 +217,3 @@ def _note(row: Mapping[str, Any]) -> str:
     if row["alive"] and row["progress_age_s"] > 10:
         return f"no progress for {format_duration(row['progress_age_s'])}"
     return ""
-
-
-def round_line(event: Mapping[str, Any], num_rounds: int) -> str:
-    """Return a finished round as one plain line."""
-    loss = event["train_loss"]
-    parts = [
-        f"round {event['round']}/{num_rounds}",
-        *([] if loss is None else [f"loss {loss:.3f}"]),
-        format_workers(event["workers"]),
-        f"{event['utilization']:.1%} utilised",
-        *([] if event.get("goodput") is None else [f"{event['goodput']:.1%} goodput"]),
-        f"{format_bytes(event['bytes_sent_total'])} sent",
-        format_duration(event["time_s"]),
-    ]
-    return " · ".join(parts)

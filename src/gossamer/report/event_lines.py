@@ -7,7 +7,7 @@ from typing import Any
 
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.units import format_bytes, format_duration, format_megabits
+from gossamer.utils.units import format_bytes
 
 IN_ORDER = ("drained", "stopped", "finished")
 """Causes of a "lost" event that are no failures."""
@@ -34,8 +34,6 @@ def event_line(
     if kind == "settings_changed":
         by = "" if fields.get("worker") is None else f", as {name(fields['worker'])} reports"
         return changes_line(fields["round"], fields["changes"]) + by
-    if kind == "rates":
-        return _rates_line(fields["sources"])
     peer_id = fields.get("worker")
     if kind == "warning" and "count" in fields:  # of the coordinator's history
         who = "the coordinator" if peer_id is None else name(peer_id)
@@ -60,12 +58,6 @@ def event_line(
 def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     """Return an event in words; None for one that its fields describe well enough."""
     match kind, fields:
-        case "boundary", {"round": index, "time_s": time_s, **rest}:
-            loss = "" if rest.get("loss") is None else f"loss {rest['loss']:.4g}, "
-            return (
-                f"round {index} done: {loss}{rest['utilization']:.0%} utilised, "
-                f"{format_bytes(rest['bytes_sent'])} sent in {format_duration(time_s)}"
-            )
         case "joined", {"seconds": seconds, "donor": donor, "round": index}:
             return f"joined at round {index} with the state of worker {donor}, in {seconds:.3g} s"
         case "joined", {"round": index, **rest}:
@@ -90,9 +82,10 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{who} save before round {index} at the latest, and end, as the run was stopped"
         case "leaving", {"round": index}:
             return f"{who} saves before round {index}, and ends"
-        case "merged" | "stopped", {"bytes_sent": num_bytes, **rest}:
-            did = f"merge {rest['merge']} done" if kind == "merged" else kind
-            return f"{did}: {format_bytes(num_bytes)} sent"
+        case "stopped", {"bytes_sent": num_bytes}:
+            return f"stopped: {format_bytes(num_bytes)} sent"
+        case "back", {"merge": number}:
+            return f"this syncer resumes from its checkpoint of merge {number}"
         case "waiting" | "spoilt", {"message": message}:
             return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
     return _evaluation_sentence(kind, fields, who)
@@ -100,9 +93,6 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
 
 def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     match kind, fields:
-        case "held_out", {"round": index, "loss_sum": total, "count": count, "replica": is_own}:
-            whose = " (of this site's own replica)" if is_own else ""
-            return f"round {index}: held-out loss {total / count:.4g}{whose}"
         case "disagreement", {"round": index, "l2": l2, "js": js}:
             also = "" if js is None else f", JS distance {js:.3g}"
             return f"round {index}: the replicas differ by squared L2 distance {l2:.3g}{also}"
@@ -112,16 +102,3 @@ def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str 
         case "ended_early", {"round": index, "reason": reason}:
             return f"the run ends after round {index}, as {who} has asked: {reason}"
     return None
-
-
-def _rates_line(sources: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return the slowest rate at which a process receives, and its relayed peers."""
-    rates = {name: c["bytes"] / c["seconds"] for name, c in sources.items() if c["seconds"] > 0}
-    parts = []
-    if rates:
-        slowest = min(rates, key=rates.__getitem__)
-        others = f", the slowest of {len(rates)}" if len(rates) > 1 else ""
-        parts.append(f"{format_megabits(rates[slowest])} Mbit/s from {slowest}{others}")
-    if relayed := [name for name, cell in sources.items() if cell["path"] == "relayed"]:
-        parts.append(f"relayed: {relayed[0] if len(relayed) == 1 else f'{len(relayed)} peers'}")
-    return "rates: " + ("; ".join(parts) or "no payload measured")

@@ -7,6 +7,7 @@ cannot be folded again: this module only arranges them.
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ from typing import Any
 
 from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned
 from gossamer.recipe.loading import flat
+from gossamer.report.ages import age_lines
 from gossamer.report.event_lines import event_line
 from gossamer.report.pair_rates import pairs_of_status
 from gossamer.report.records import Event, Record
@@ -89,6 +91,15 @@ class RunHistory:
         """
         problems = {(e.get("worker"), e.get("code", e["message"])): e for e in self.of("warning")}
         return sorted([*self.of(*INCIDENTS), *problems.values()], key=lambda event: event["at_s"])
+
+    def ages(self) -> list[str]:
+        """Return the lines on the last merge or mix, checkpoint and upload of a running run."""
+        if self.status is not None:
+            return age_lines(self.status["workers"], self._name)
+        if self.phase != "running" or not (noted := self.of("ages")):
+            return []
+        passed_s = max(0.0, time.time() - noted[-1]["at_s"])
+        return age_lines(noted[-1]["processes"], self._name, passed_s)
 
     def line(self, event: Event) -> str:
         """Return an event in words, after its local time."""

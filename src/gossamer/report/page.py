@@ -209,6 +209,7 @@ class Page:
             "results.html",
             states={r.label: r.state for r in self.records if r.state != "finished"},
             progress=self.progress,
+            ages={h.label: lines for h in self.histories if (lines := h.ages())},
             headings=[heading.replace("\n", " ") for heading in headings],
             body=body,
             remarks=[

@@ -389,12 +389,17 @@ class WorkerContext(Outlet, Mail):
                 payload = to_device(payload, self.replica.parameters.device)
         try:
             if isinstance(read, ShapeCheck):
-                return read(payload)
-            return payload if read is None else await self.compute(read, payload)
+                payload = read(payload)
+            elif read is not None:
+                payload = await self.compute(read, payload)
         except PayloadCorrupt as error:
             self._note_invalid(src, error)
             self._note_cause(src, tag, error)
             raise PayloadInvalid(str(error)) from None
+        is_of_model = read is not None or payload.numel() >= self.replica.layout.numel
+        if is_of_model and tag.kind not in STATE_KINDS:
+            progress.mark("exchange")
+        return payload
 
     def _note_cause(self, src: int, tag: Tag, error: CommError) -> None:
         # Without the traceback, which would keep the payloads of its frames in memory.
@@ -528,6 +533,8 @@ class WorkerContext(Outlet, Mail):
         take = partial(self._endpoint.poll, src, kind, part)
         key = ("poll", src, kind, part)
         letter = take() if self.recorder is None else self.recorder.poll(key, take)
+        if letter is not None and letter.payload.numel() and self.worker not in self.syncers:
+            self.progress.mark("exchange")
         if letter is None or not self._copies:
             return letter
         payload = to_device(letter.payload, self.replica.parameters.device)

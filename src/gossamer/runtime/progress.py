@@ -166,6 +166,9 @@ class Progress(Activity):
         self.settled_s = useful_s
         self.settled_rounds = self.rounds_completed
 
+    def mark(self, name: str, count: int | None = None) -> None:
+        """Note that one of `metrics.AGES` was done now, for the `count`-th time; in real runs."""
+
     def lose_round(self) -> None:
         """Count the training since the last boundary as lost."""
         self.lost_s += max(0.0, self.useful_s() - self.settled_s)

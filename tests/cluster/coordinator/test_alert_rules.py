@@ -49,10 +49,14 @@ def of_losses(losses: list[float]) -> dict[str, float]:
 def test_each_alert_fires_for_its_fault_unless_the_run_has_ended(tmp_path: Path) -> None:
     clock = "0+60x600"
     times = {"spent_seconds": clock, "rounds_completed": 9}
+    pace = {"round_duration_seconds": 60, "checkpoint_interval_rounds": 20}
     faults: list[tuple[str, int, int, dict[str, Any]]] = [  # quiet at one minute, firing at another
         ("NoProgress", 5, 9, {"round_age_seconds": clock, "round_duration_seconds": 2}),
         ("NoProgress", 120, 190, {"round_age_seconds": clock, "round_duration_seconds": 3600}),
         ("NoProgress", 120, 190, {"round_age_seconds": clock}),
+        ("NoExchange", 11, 14, {"site_exchange_age_seconds": clock, **pace}),
+        ("NoCheckpoint", 46, 49, {"site_checkpoint_age_seconds": clock, **pace}),
+        ("NoUpload", 71, 74, {"site_upload_age_seconds": clock, **pace}),
         ("SiteLost", 2, 7, {"site_lost": "0 1 1 0 1+0x9"}),
         ("UpdateRejected", 16, 1, {"site_rejection_age_seconds": clock}),
         ("LowGoodput", 300, 440, {"useful_seconds": "0+57x300 17100+6x300", **times}),

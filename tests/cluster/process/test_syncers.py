@@ -29,6 +29,7 @@ from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
+from harnesses.launching import rounds_done
 from harnesses.processes import PATIENCE_S, Cluster
 from harnesses.scavenging_runs import goes_on, has_merged, newest
 
@@ -314,7 +315,7 @@ def stopped_at_round(tmp_path: Path, rounds: int, out: Path) -> None:
         launcher = subprocess.Popen([*command, "--out", str(out)], stderr=file, stdout=file)
     try:
         due_s = time.monotonic() + PATIENCE_S
-        while f"round {rounds}/" not in log.read_text():
+        while rounds_done(out) < rounds:
             assert launcher.poll() is None and time.monotonic() < due_s, log.read_text()
             time.sleep(0.05)
         launcher.send_signal(signal.SIGINT)

@@ -7,7 +7,7 @@ bounded number, however long the run is.
 An event is a flat dict with `kind`, `worker`, `generation` and `at_s`, the coordinator's Unix time.
 `RunFold` sums the sites up: "round", once all who take part have done it, and "measure", the
 held-out loss so far, which replaces an earlier one of its round. "thinned" says that rounds are
-hidden.
+hidden. Of "ages" only the newest is kept.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
-from gossamer.membership.protocol import MAX_MESSAGE_BYTES, EventBatch, HistoryPage
+from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Age, EventBatch, HistoryPage
 from gossamer.metrics import METRICS
 from gossamer.notices import Notice
 from gossamer.utils.files import to_json
@@ -36,6 +36,7 @@ Row = dict[str, Any]
 INCIDENTS = ("lost", *TRAINING_INCIDENTS)
 CODES_MAX = 64  # of one process's problems; further ones are counted as "other"
 _NOBODY = -1  # the worker of the run's own events, in the tables
+_AGES_EVERY_S = 2.0
 _SUMMED = ("samples", "bytes_sent")
 # The figures whose highest (1) or lowest (-1) values survive thinning; for sites see `METRICS`.
 _PEAKS = {
@@ -88,6 +89,10 @@ class History:
         if row is None or is_abandoned(row, self._newest.get(("rollback", _NOBODY))):
             return None
         return {"round": row["round"], "loss": row["eval_loss"], "replica": row["replica"]}
+
+    def latest_ages(self) -> Row | None:
+        """Return the newest event of `note_ages`."""
+        return self._newest.get(("ages", _NOBODY))
 
     def counts(self) -> dict[tuple[str, int | None], int]:
         """Return the number of events by kind and worker; None is the run itself."""
@@ -152,6 +157,25 @@ class History:
         row = {"generation": generation, **fields, "kind": kind, "at_s": time.time()}
         with self._writing() as db:
             self._insert(db, row)
+
+    def note_ages(self, ages: Mapping[int, Mapping[str, Age]], generation: int) -> None:
+        """Keep the processes' ages for pages, in place of the earlier ones."""
+        processes = [
+            {"worker": peer_id, "ages": {name: age.model_dump() for name, age in own.items()}}
+            for peer_id, own in ages.items()
+            if own
+        ]
+        last = self._newest.get(("ages", _NOBODY), {"at_s": 0.0, "processes": []})
+        if processes == last["processes"] or abs(time.time() - last["at_s"]) < _AGES_EVERY_S:
+            return
+        row = {"kind": "ages", "generation": generation, "at_s": time.time()}
+        with self._writing() as db:
+            self._insert(db, {**row, "processes": processes})
+            db.execute(
+                "DELETE FROM history WHERE run = ? AND kind = 'ages' "
+                "AND id < (SELECT max(id) FROM history)",
+                (self._run_id,),
+            )
 
     def receive(self, batch: EventBatch) -> None:
         """Store the events of a process, except those that it has sent before."""
@@ -260,7 +284,7 @@ class History:
         self._written.append(row)
         if kind == "held_out":
             self._pool_held_out(db, row)
-        elif count > 4 * self._num_spans and count % (2 * self._num_spans) == 0:
+        elif kind != "ages" and count > 4 * self._num_spans and count % (2 * self._num_spans) == 0:
             self._thin(db, *series)
 
     def _thin(self, db: sqlite3.Connection, kind: str, worker: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from itertools import pairwise
 from statistics import median
@@ -15,7 +15,7 @@ from gossamer.cluster.net.certs import peer_name
 from gossamer.measure.loss_trend import loss_trend
 from gossamer.membership.eviction import cut_from
 from gossamer.membership.state_machine import Membership
-from gossamer.metrics import METRICS
+from gossamer.metrics import AGES, METRICS
 
 _ROUNDS_READ, _ROUNDS_TIMED = 1000, 10
 
@@ -78,6 +78,10 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
     present = {r.worker for r in records if r.phase != "lost"}
     latest = {name(worker): row for worker, row in history.latest().items() if worker in present}
     yield from _of_newest_rounds(latest)
+    if noted := history.latest_ages():
+        yield from _of_ages(noted, name)
+    every = max((record.figures.get("checkpoint_every", 0) for record in records), default=0)
+    yield _gauge("checkpoint_interval_rounds", "Most rounds between checkpoints.", every or None)
     rejected = [row for row in history.incidents() if row["kind"] == "update_rejected"]
     ages = {name(row["worker"]): time.time() - row["at_s"] for row in rejected}
     yield _gauges("site_rejection_age_seconds", "Time since its last rejected update.", ages)
@@ -94,6 +98,14 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
         counter.add_metric(values, row["count"])
         age.add_metric(values, time.time() - row["at_s"])
     yield from (counter, age)
+
+
+def _of_ages(noted: Row, name: Callable[[int], str]) -> Iterator[Metric]:
+    passed_s = max(0.0, time.time() - noted["at_s"])
+    for kind, words in AGES.items():
+        rows = (row for row in noted["processes"] if kind in row["ages"])
+        ages = {name(row["worker"]): row["ages"][kind]["seconds"] + passed_s for row in rows}
+        yield _gauges(f"site_{kind}_age_seconds", f"Time since its last {words}, or start.", ages)
 
 
 def _of_newest_rounds(latest: Mapping[str, Row]) -> Iterator[Metric]:

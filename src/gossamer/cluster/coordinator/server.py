@@ -58,6 +58,7 @@ from gossamer.cluster.net.certs import (
 from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
 from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
+from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
@@ -102,7 +103,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.rollback import decide
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import Notes, note_of, status_of, view_of
+from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
 from gossamer.notices import Channel, Notice, notify
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 
@@ -388,6 +389,8 @@ class Coordinator:
             await self._clock.sleep(every_s)
             self.membership.tick(self._clock.now())
             self._commit()
+            ages = {r.worker: ages_of(r, self._clock.now()) for r in self.membership.seats}
+            self.history.note_ages(ages, self.membership.generation)
             if self._relaying is not None:
                 self._relaying.tick()
             self._complete_rounds()
@@ -858,6 +861,7 @@ async def serve(
     linger_s: float = 2.0,
     metrics: str | None = None,
     awaits_leaving: bool = False,
+    show_progress: Callable[[str], None] | None = None,
 ) -> Status:
     """Coordinate one run until it has ended, or `stop` is set.
 
@@ -869,6 +873,7 @@ async def serve(
         metrics: HOST:PORT at which to serve Prometheus metrics.
         awaits_leaving: after `stop`, answer workers that have got the same signal until they have
             left, so that the store has the run as stopped.
+        show_progress: takes the progress lines.
 
     Returns the last status. Raises `ConfigError` or `CheckpointError`.
     """
@@ -882,7 +887,8 @@ async def serve(
         assert coordinator.failed is not None
         try:
             async with serving_metrics(coordinator, metrics, stop):
-                await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
+                with showing_progress(lambda: position_of(coordinator.status()), show_progress):
+                    await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
                 if coordinator.failed.done():
                     coordinator.failed.result()
                 if coordinator.ended.is_set():

@@ -33,6 +33,7 @@ from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.versions import platform_of
 from gossamer.cluster.process.wait_log import WaitLog
+from gossamer.cluster.progress_lines import Position, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
@@ -97,6 +98,7 @@ class Process(Participant):
     run_id: str
     summary: dict[str, Any] | None = None  # once its results are written
     stop_reason = "stopped by its program"  # that the coordinator is given after a cancellation
+    show_progress: Callable[[str], None] | None = None  # takes the lines for its console
     root: Path | None = None  # its folder, where it writes
     _runs_home: Path | None = None  # where that is, as its user gave it: with "{run}"
     _copies: UrlCopy | None = None  # of that folder, where it has a URL
@@ -161,6 +163,15 @@ class Process(Participant):
     @abstractmethod
     async def _report(self) -> None:
         """Report this process's progress to the coordinator, until cancelled."""
+
+    @abstractmethod
+    def _position(self) -> Position | None:
+        """Return the position for the progress lines; None while there is no training."""
+
+    def _expect_checkpoints(self) -> None:
+        self.progress.expect("checkpoint")
+        if self._copies is not None:
+            self.progress.expect("upload")
 
     @abstractmethod
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
@@ -252,7 +263,8 @@ class Process(Participant):
             self._client.before_leaving = self.notices.flush
             self._transport.open_tunnels()
             try:
-                self.summary = summary = await self._run_tasks()
+                with showing_progress(self._position, self.show_progress):
+                    self.summary = summary = await self._run_tasks()
             except BaseException as error:  # the journal records a cancellation too
                 if isinstance(error, Interrupted):
                     self._note_rollback(error)
@@ -472,6 +484,8 @@ class Process(Participant):
         self._runs_home = home.folder
         self._tape = None
         self._copies = None if own.url is None else UrlCopy(own, stem=stem)
+        if self._copies is not None:
+            self._copies.on_copied = partial(self.progress.mark, "upload")
         return own.folder
 
     def _keep(self, checkpoints: Checkpoints) -> None:

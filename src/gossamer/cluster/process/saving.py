@@ -186,5 +186,6 @@ class Saver:
             )
             return
         self.saved_round = number
+        self._progress.mark("checkpoint")
         self._unsaved_since_s = math.inf
         self._on_saved()

@@ -17,6 +17,7 @@ import gc
 import itertools
 import math
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,7 @@ from gossamer.cluster.process.user_learners import (
     decode_layout,
     pieces_of,
 )
+from gossamer.cluster.progress_lines import Position, position_of
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
@@ -87,6 +89,8 @@ class SyncerProcess(Process):
     _has_entered = False
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
     _model: nn.Module | None = None  # a recipe's, until its first values are taken
+
+    _run_position: Position | None = None
 
     def __init__(
         self,
@@ -183,11 +187,20 @@ class SyncerProcess(Process):
                 progress=progress.counter,
                 busy=progress.busy_with(),
                 bytes_sent=progress.ledger.total(),
+                ages=progress.ages(),
                 effort=self.progress.effort(),
                 platform=self._platform,
                 **self._rates.for_report(),
             )
             await self._send(report)
+            if self.show_progress is not None and self._client.connected:
+                with suppress(TimeoutError):  # the next report must not wait for it
+                    async with asyncio.timeout(self._report_every_s):
+                        self._run_position = position_of(await self._client.status())
+
+    def _position(self) -> Position | None:
+        """Return the run's position, as a syncer has no steps and no loss of its own."""
+        return self._run_position if self.summary is None else None
 
     async def _idle(self) -> None:
         # Before it joins again: letters that come after that are for its next run of the method.
@@ -335,6 +348,8 @@ class SyncerProcess(Process):
             self._checkpoints.forget()
             await self._save(state)  # so that there is one to come back with
         self._has_entered = True
+        self.progress.expect("exchange")
+        self._expect_checkpoints()
         self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
         return state
 
@@ -372,6 +387,8 @@ class SyncerProcess(Process):
         """Save a merge before its result is sent."""
         await self._keep_rounds()
         number = await self._save(state)
+        self.progress.mark("exchange", number)
+        self.progress.mark("checkpoint")
         self.progress.counter += 1
         if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
             self._last_event_s = time.monotonic()

@@ -28,7 +28,7 @@ from torch.overrides import TorchFunctionMode
 from gossamer.cluster.job import GradientEngine, PartsEngine, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Busy, Effort
+from gossamer.membership.protocol import Age, Busy, Effort
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import SideStream
@@ -91,6 +91,20 @@ class ProcessProgress(Progress):
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
+    _marks: dict[str, tuple[float, int]] = field(default_factory=dict)  # time and count
+
+    def expect(self, name: str) -> None:
+        """Start one of `metrics.AGES`, so that it also shows what never happens."""
+        self._marks.setdefault(name, (time.monotonic(), 0))
+
+    def mark(self, name: str, count: int | None = None) -> None:
+        if name in self._marks:
+            self._marks[name] = time.monotonic(), count or self._marks[name][1] + 1
+
+    def ages(self) -> dict[str, Age]:
+        """Return the time since each expected work was last done."""
+        marks = self._marks.items()
+        return {name: Age(seconds=time.monotonic() - at_s, count=n) for name, (at_s, n) in marks}
 
     @contextmanager
     def busy(self, reason: str, at_most_s: float) -> Iterator[None]:

@@ -24,12 +24,14 @@ from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.outcome import is_supervised
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import answer_syncers
+from gossamer.cluster.progress_lines import Position, print_progress
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
@@ -43,6 +45,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
+    Busy,
     Entry,
     LeaveCause,
     ModelSize,
@@ -95,6 +98,8 @@ class WorkerProcess(Process, Worker):
     _saver: Saver | None = None  # of those checkpoints
     _evaluator: Evaluator  # of the method's present run
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
+    _boundary_step = 0  # steps completed at the last boundary
+    _held_out: float | None = None  # the newest loss
     _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
@@ -113,6 +118,7 @@ class WorkerProcess(Process, Worker):
         self._home = None if folder is None else Home.of(folder)
         if folder is not None and isinstance(self._engine, Engine):
             check_export(self._engine)
+        self.show_progress = print_progress if is_supervised() else None
         self._requested_index = worker
         self._reserved_index = 0
         self._digests = digests
@@ -317,8 +323,6 @@ class WorkerProcess(Process, Worker):
     async def _report(self) -> None:
         """Report at each boundary, as the members of later rounds depend on it, and in between."""
         progress = self.progress
-        layout = self._replica.layout
-        size = ModelSize(numel=layout.numel, num_bytes=layout.numel * layout.dtype.itemsize)
         while True:
             await asyncio.sleep(REPORT_PAUSE_S)
             with suppress(TimeoutError):
@@ -341,34 +345,7 @@ class WorkerProcess(Process, Worker):
             if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
                 progress.count_letter_wait()
-            report = ProgressReport(
-                round_started=progress.round_started,
-                rounds_completed=progress.rounds_completed,
-                progress=progress.counter,
-                busy=busy,
-                starting=progress.starting,
-                asks_to_end=self._asks_to_end,
-                holds_at=self._next_boundary if self._newest_view().early_end else None,
-                **progress.of_waiting(),
-                **progress.of_failures(),
-                unreached=self._transport.unreached,
-                saves_at_signal=self._saves_and_ends or (self.handles_signals and self._is_unsaved),
-                ends_at_signal=self._saves_and_ends,
-                loss=progress.loss,
-                utilization=progress.utilization(),
-                blocked_s=progress.blocked_s(),
-                bytes_sent=progress.ledger.total(),
-                hidden_s=progress.hidden_s(),
-                sent_to=progress.last_sent_to[:PEERS_SHOWN],
-                effort=progress.effort(),
-                sums=progress.sums,
-                update_norms=progress.update_norms,
-                size=size,
-                platform=self._platform,
-                step_offset=self._step_offset,
-                **self._rates.for_report(),
-            )
-            await self._send(report)
+            await self._send(self._new_report(busy))
             self._advise(self._client.answer.advice)
 
     def _advise(self, lines: Sequence[str]) -> None:
@@ -377,6 +354,76 @@ class WorkerProcess(Process, Worker):
             if line not in self._advised:
                 self._advised.add(line)
                 notify("advice", line)
+
+    def _new_report(self, busy: Busy | None = None) -> ProgressReport:
+        progress = self.progress
+        layout = self._replica.layout
+        size = ModelSize(numel=layout.numel, num_bytes=layout.numel * layout.dtype.itemsize)
+        return ProgressReport(
+            round_started=progress.round_started,
+            rounds_completed=progress.rounds_completed,
+            progress=progress.counter,
+            busy=busy,
+            starting=progress.starting,
+            asks_to_end=self._asks_to_end,
+            holds_at=self._next_boundary if self._newest_view().early_end else None,
+            **progress.of_waiting(),
+            **progress.of_failures(),
+            unreached=self._transport.unreached,
+            saves_at_signal=self._saves_and_ends or (self.handles_signals and self._is_unsaved),
+            ends_at_signal=self._saves_and_ends,
+            loss=progress.loss,
+            step=0 if progress.starting else self._replica.steps_completed,
+            share_done=self._share_done(),
+            ages=progress.ages(),
+            checkpoint_every=self.job.checkpoint_every,
+            utilization=progress.utilization(),
+            blocked_s=progress.blocked_s(),
+            bytes_sent=progress.ledger.total(),
+            hidden_s=progress.hidden_s(),
+            sent_to=progress.last_sent_to[:PEERS_SHOWN],
+            effort=progress.effort(),
+            sums=progress.sums,
+            update_norms=progress.update_norms,
+            size=size,
+            platform=self._platform,
+            step_offset=self._step_offset,
+            **self._rates.for_report(),
+        )
+
+    async def _report_finished(self, failure: str) -> None:
+        if self._client.connected:  # the status keeps the step and loss of the last report
+            with suppress(OutOfSync, TimeoutError):
+                async with asyncio.timeout(self._report_every_s):
+                    await self._client.report(self._new_report())
+        await super()._report_finished(failure)
+
+    def _share_done(self) -> float:
+        """Return the part of the run that is done: of its tokens, or else of its rounds."""
+        if (of_tokens := self._replica.share_of_run) is not None:
+            return of_tokens
+        steps = max(0, self._replica.steps_completed - self._boundary_step)
+        rounds = self.progress.rounds_completed + min(1.0, steps / self._method.inner_steps)
+        return min(1.0, rounds / max(1, self._last_round))
+
+    def _position(self) -> Position | None:
+        progress = self.progress
+        if progress.starting or not (self._in_method or self.summary):
+            return None
+        return Position(
+            rounds_completed=progress.rounds_completed,
+            num_rounds=self._last_round,
+            step=self._replica.steps_completed,
+            share=1.0 if self.summary else self._share_done(),
+            loss=progress.loss,
+            goodput=self._goodput(),
+            held_out=self._held_out,
+        )
+
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind == "held_out" and fields["count"]:
+            self._held_out = fields["loss_sum"] / fields["count"]
+        super()._emit(kind, fields)
 
     def _warn_of_cut_off(self) -> None:
         """Warn once of each worker that cannot be reached."""
@@ -429,6 +476,7 @@ class WorkerProcess(Process, Worker):
         self.progress.starting = True
         self._boundary_s = math.inf
         self._count_steps_from(state)
+        self._note_start(state)
         assert self._ctx is not None
         self._remove_stale_result(state)
         with self._taped(
@@ -444,6 +492,20 @@ class WorkerProcess(Process, Worker):
                 if self._saver is not None:
                     await self._saver.close()
         await self._evaluator.finish()
+
+    def _note_start(self, state: MethodState) -> None:
+        """Start the ages of the work that is due from now on, and say where training resumes."""
+        if self._method.num_syncers or self.job.training.workers > 1:
+            self.progress.expect("exchange")
+        if self._saver is not None and self.job.checkpoint_every:
+            self._expect_checkpoints()
+        if state.rounds_completed:
+            source = f"its checkpoint in {self.root}"
+            if self._entered.start == "donor":
+                source = f"the state of worker {self._entered.donor}"
+            where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
+            text = f"worker {self.worker} resumes after {where}, from {source}"
+            notify("resumed", text, severity="info")
 
     def _remove_stale_result(self, state: MethodState) -> None:
         """Remove the final weights of a run that had ended, and is extended."""
@@ -585,6 +647,7 @@ class WorkerProcess(Process, Worker):
         index = state.rounds_completed
         now_s = time.monotonic()
         self._round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
+        self._boundary_step = self._replica.steps_completed
         self._ends_when_written = False  # there is a newer round to save
         try:
             await self._at_boundary(ctx, state)

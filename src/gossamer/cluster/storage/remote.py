@@ -13,7 +13,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
@@ -97,6 +97,7 @@ class UrlCopy:
         self._store = UrlStore(home.url)
         self.url = self._store.shown
         self.retention = Retention(2)
+        self.on_copied: Callable[[], None] = lambda: None  # called in the thread, per checkpoint
         self.labels: dict[int, dict[str, Any]] = {}  # of the URL's checkpoints, as last seen
         self._milestones: dict[str, bytes] = {}  # their `state.json`, which is read only once
         self._rollbacks: Sequence[Rollback] = ()  # that the next copy applies
@@ -229,6 +230,7 @@ class UrlCopy:
         for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
             self._put(path, f"{folder.name}/{path.name}")
         self.labels = self.labels | {number: _label((held / STATE).read_bytes())}
+        self.on_copied()
 
     def _prune(self, newest: int) -> None:
         """Remove the checkpoints that are not to be kept, and those of rounds that are repeated."""

@@ -1,0 +1,133 @@
+"""The console's line about a healthy run: round, step, loss, goodput and the time left."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from gossamer.membership.protocol import Status
+from gossamer.metrics import mean
+from gossamer.utils.units import format_duration
+
+LINE_EVERY_S = 5.0
+WITHIN_ROUND_EVERY_S = 30.0  # only the step is new in these lines
+LOOK_EVERY_S = 0.5
+LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when workers come and go
+
+
+@dataclass(frozen=True)
+class Position:
+    """How far a run or one site is; `share` is the part of the run that is done, from 0 to 1."""
+
+    rounds_completed: int
+    num_rounds: int
+    step: int
+    share: float
+    loss: float | None
+    goodput: float | None
+    held_out: float | None = None
+    merges: int = 0
+
+    def line(self, left_s: float | None = None) -> str:
+        """Return the figures that are known as one line."""
+        done = self.rounds_completed
+        parts = [
+            f"round {done} done (of {self.num_rounds})" if done else "first round",
+            f"step {self.step}",
+            f"merge {self.merges} done" if self.merges else "",
+            "" if self.loss is None else f"loss {self.loss:.4g}",
+            "" if self.held_out is None else f"held-out loss {self.held_out:.4g}",
+            "" if self.goodput is None else f"goodput {self.goodput:.0%}",
+            f"about {format_duration(left_s)} left" if left_s else "",
+        ]
+        return " · ".join(filter(None, parts))
+
+
+def position_of(status: Status) -> Position | None:
+    """Return a run's position, which is its slowest worker's; None while nobody trains."""
+    present = [row for row in status.workers if row.phase in ("running", "finished")]
+    workers = [row for row in present if row.role == "worker" and row.step]
+    if not workers:
+        return None
+    losses = [row.loss for row in workers if row.loss is not None]
+    merges = [row.ages.get("exchange") for row in present if row.role == "syncer"]
+    return Position(
+        rounds_completed=min(row.rounds_completed for row in workers),
+        num_rounds=status.num_rounds,
+        step=min(row.step for row in workers),
+        share=min(1.0 if row.phase == "finished" else row.share_done for row in workers),
+        loss=mean(losses) if losses else None,
+        goodput=status.goodput,
+        held_out=None if status.held_out is None else status.held_out.loss,
+        merges=min((age.count for age in merges if age is not None), default=0),
+    )
+
+
+class ProgressLines:
+    """Decides when a position is worth a line, and estimates the time left from the recent pace."""
+
+    def __init__(self) -> None:
+        self._seen: deque[tuple[float, float]] = deque(maxlen=LOOKS_TIMED)  # share, time
+        self._shown: Position | None = None
+        self._shown_s = -math.inf
+        self._rounds = 0  # at the last look
+
+    def due(self, position: Position | None, now_s: float, *, is_last: bool = False) -> str:
+        """Return the line to show now, or "". A run that stands still gets none."""
+        seen = self._seen
+        if position is None or position.rounds_completed < self._rounds:
+            seen.clear()  # a pause or a rollback is no part of the pace
+        if position is None:
+            return ""
+        self._rounds = position.rounds_completed
+        if not seen or position.share > seen[-1][0]:
+            seen.append((position.share, now_s))
+        (first, first_s), (newest, newest_s) = seen[0], seen[-1]
+        left_s = (1 - newest) * (newest_s - first_s) / (newest - first) if newest > first else None
+        is_timed = left_s or (left_s is None and now_s - first_s >= LINE_EVERY_S)
+        if not is_last and not (is_timed and now_s - self._shown_s >= self._pause_s(position)):
+            return ""
+        self._shown, self._shown_s = position, now_s
+        return position.line(left_s)
+
+    def _pause_s(self, position: Position) -> float:
+        if self._shown is None or position.rounds_completed != self._shown.rounds_completed:
+            return LINE_EVERY_S
+        return math.inf if position.step == self._shown.step else WITHIN_ROUND_EVERY_S
+
+
+@contextmanager
+def showing_progress(
+    position: Callable[[], Position | None], show: Callable[[str], None] | None
+) -> Iterator[None]:
+    """Show lines from a task of the running loop, and one at the end; none without `show`."""
+    lines = ProgressLines()
+
+    def look(*, is_last: bool = False) -> None:
+        if show is not None and (line := lines.due(position(), time.monotonic(), is_last=is_last)):
+            show(line)
+
+    async def follow() -> None:
+        while show is not None:
+            await asyncio.sleep(LOOK_EVERY_S)
+            look()
+
+    following = asyncio.create_task(follow(), name="progress lines")
+    try:
+        yield
+        look(is_last=True)
+    finally:
+        following.cancel()
+
+
+def print_progress(line: str) -> None:
+    """Write a line to stderr, after the time."""
+    with suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
+        sys.stderr.write(f"{datetime.now():%Y-%m-%d %H:%M:%S} {line}\n")

@@ -1,0 +1,37 @@
+"""The time since each process's last merge or mix, checkpoint and upload, in words."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from gossamer.metrics import AGES
+from gossamer.utils.units import format_duration
+
+_NAMED_MAX = 4
+
+
+def age_lines(
+    processes: Iterable[Mapping[str, Any]], name: Callable[[int], str], passed_s: float = 0.0
+) -> list[str]:
+    """Return a line for each kind of age, with the oldest first.
+
+    Args:
+        processes: each with `worker` and `ages`, as in a status that is `passed_s` old.
+        name: returns the name of a peer id.
+    """
+    ages = {row["worker"]: row["ages"] for row in processes}
+    lines = []
+    for kind, words in AGES.items():
+        known = [(peer_id, own[kind]) for peer_id, own in ages.items() if kind in own]
+        parts = []
+        for peer_id, age in sorted(known, key=lambda item: -item[1]["seconds"])[:_NAMED_MAX]:
+            span = format_duration(age["seconds"] + passed_s)
+            parts.append(
+                f"{f'{span} ago' if age['count'] else f'none in {span}'} ({name(peer_id)})"
+            )
+        if len(known) > _NAMED_MAX:
+            parts.append(f"newer at {len(known) - _NAMED_MAX} more")
+        if parts:
+            lines.append(f"last {words}: {', '.join(parts)}")
+    return lines

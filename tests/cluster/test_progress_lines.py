@@ -1,0 +1,35 @@
+"""The pace and the figures of a console's progress lines, on a clock of the test's own."""
+
+from __future__ import annotations
+
+from gossamer.cluster.progress_lines import Position, ProgressLines
+from gossamer.utils.units import format_duration
+
+
+def at(step: int, inner_steps: int = 2) -> Position:
+    return Position(step // inner_steps, 1000 // inner_steps, step, step / 1000, 2.5, 0.9)
+
+
+def shown(positions: list[Position]) -> dict[int, str]:
+    """The lines by second, with one position a second."""
+    lines = ProgressLines()
+    return {now: line for now, each in enumerate(positions) if (line := lines.due(each, now))}
+
+
+def test_short_rounds_of_a_resumed_run_get_a_line_in_five_seconds() -> None:
+    lines = shown([at(400 + 10 * second) for second in range(20)])
+    assert list(lines) == [1, 6, 11, 16]
+    left = f"about {format_duration(54)} left"
+    assert lines[6] == f"round 230 done (of 500) · step 460 · loss 2.5 · goodput 90% · {left}"
+
+
+def test_a_long_round_shows_its_steps_and_a_standstill_nothing_new() -> None:
+    lines = shown([at(min(second, 61), inner_steps=500) for second in range(200)])
+    assert list(lines) == [1, 31, 61]
+    assert lines[31].startswith("first round · step 31 ·")
+    assert list(shown([at(10)] * 200)) == [5]
+
+
+def test_a_rollback_is_no_part_of_the_pace() -> None:
+    lines = shown([at(step) for step in (800, 900, 500, 510, 520, 530, 540)])
+    assert lines[6].endswith(f"about {format_duration(46)} left")
