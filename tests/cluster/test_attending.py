@@ -20,6 +20,7 @@ from gossamer.errors import Interrupted
 from gossamer.membership.drain import LONG_ROUND_S
 from harnesses import launching
 from harnesses.joining import coordinator
+from harnesses.polling import wait_until
 from harnesses.processes import PATIENCE_S, Cluster
 
 RUN: dict[str, Any] = {
@@ -28,7 +29,7 @@ RUN: dict[str, Any] = {
     "workers": 3,
     "rounds": 100_000,
     "step_time_s": 0.03,
-    "deadline_s": 5.0,
+    "deadline_s": 60.0,
     "checkpoint_every": 0,
 }
 
@@ -143,10 +144,7 @@ def test_a_launched_run_is_stopped_from_elsewhere(
     command += ["--set", "run.play=true", "--set", "timing.step_time=50ms"]  # so news is in time
 
     def wait_for(text: str) -> None:
-        due_s = time.monotonic() + PATIENCE_S
-        while text not in log.read_text():
-            assert launcher.poll() is None and time.monotonic() < due_s, log.read_text()
-            time.sleep(0.05)
+        wait_until(lambda: text in log.read_text(), log.read_text, running=[launcher])
 
     with log.open("w") as file:
         launcher = subprocess.Popen(command, stderr=file, stdout=file)

@@ -25,7 +25,8 @@ from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, Worker
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.utils.checkpoint_folders import LOCK
 from gossamer.utils.metrics_file import METRICS
-from harnesses.processes import PATIENCE_S, Cluster, Process
+from harnesses.polling import wait_until
+from harnesses.processes import Cluster, Process
 
 POINTS = ("saving", "naming", "removing", "storing", "training")
 STORE = "run.sqlite"
@@ -203,16 +204,15 @@ class Kills:
 
     def _until(self, what: str, condition: Callable[[], Any]) -> None:
         """Wait for something that the processes tell, or that becomes of them."""
-        until_s = time.monotonic() + PATIENCE_S
-        while not condition():
-            alive = [process for process in self._processes if process is not self._dead]
-            why = f" within {PATIENCE_S:g} s" if time.monotonic() > until_s else ""
-            if what != "end" and any(process.ended for process in alive):
-                why = ", as a process has ended by itself"
-            if why:
-                told = "\n".join(f"{p.name}:\n{p.tail()}" for p in self._processes)
-                raise AssertionError(f"no {what}{why}\n{told}")
-            time.sleep(0.002)
+
+        def ended() -> list[str]:
+            alive = (p for p in self._processes if p is not self._dead and what != "end")
+            return [f"{p.name} has ended by itself" for p in alive if p.ended]
+
+        def told() -> str:
+            return "\n".join([what, *(f"{p.name}:\n{p.tail()}" for p in self._processes)])
+
+        wait_until(condition, told, unless=ended, pause_max_s=0.002)
 
     def _kill_first(self, death: Death) -> None:
         """Kill one process, and let the others go on for a while."""

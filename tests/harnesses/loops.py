@@ -51,13 +51,6 @@ def _work(work: Callable[..., object], arguments: tuple[object, ...], log: Path)
     work(*arguments)
 
 
-def wait_until(is_so: Callable[[], bool]) -> None:
-    due_s = time.monotonic() + PATIENCE_S
-    while not is_so():
-        assert time.monotonic() < due_s
-        time.sleep(0.05)
-
-
 def found_in(log: Path, pattern: str) -> str:
     found = re.search(pattern, log.read_text(), re.MULTILINE)
     assert found is not None, log.read_text()

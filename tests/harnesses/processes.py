@@ -87,10 +87,18 @@ class Process:
                 return events[count - 1]
             if self.ended:
                 raise AssertionError(f"{self.name} ended without {kind} {fields}: {self.tail()}")
+            if kind == "boundary" and self._was_out_in(fields.get("round")):
+                raise AssertionError(f"{self.name} was evicted, and missed {fields}: {self.tail()}")
             return None
 
         event: Event = self._until(found, f"{kind} {fields}", timeout_s)
         return event
+
+    def _was_out_in(self, round_index: int | None) -> bool:
+        """Return whether it lost its place, and joined again only after this round."""
+        if round_index is None or not self.find("out_of_sync"):
+            return False
+        return any(joined["round"] > round_index for joined in self.find("joined")[-1:])
 
     def nothing_for(self, kind: str, seconds: float, **fields: Any) -> None:
         """For so long there is no such event."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import tempfile
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from harnesses.polling import wait_until
 from harnesses.ports import reserve_address
 
 RULES = Path(__file__).parents[2] / "examples" / "prometheus" / "alerts.yml"
@@ -43,14 +43,14 @@ class Prometheus:
         return {row["metric"]["alertname"] for row in self.query('ALERTS{alertstate="firing"}[1d]')}
 
     def wait(self, holds: Callable[[], object], timeout_s: float = 120.0) -> None:
-        until_s = time.monotonic() + timeout_s
-        while True:
+        def is_so() -> object:
             with suppress(OSError):  # it is starting
-                if holds():
-                    return
-            assert self.process.poll() is None, "Prometheus has ended"
-            assert time.monotonic() < until_s, f"waited in vain; firing: {self.firing()}"
-            time.sleep(0.1)
+                return holds()
+            return False
+
+        wait_until(
+            is_so, lambda: f"firing: {self.firing()}", running=[self.process], timeout_s=timeout_s
+        )
 
 
 @contextmanager

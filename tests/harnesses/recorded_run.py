@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from gossamer.events import ENDINGS, KINDS
 from gossamer.report.records import DEAD, JOINING
 from gossamer.report.run_folder import RunFolder
 from harnesses.launching import PATIENCE_S
+from harnesses.polling import wait_until
 from harnesses.recipes import RECIPE
 
 WAYS = ("recipe", "program", "hand")
@@ -161,11 +161,7 @@ class Scenario:
         self._processes.append(process)
 
     def _until(self, condition: Callable[[], bool]) -> None:
-        due_s = time.monotonic() + PATIENCE_S
-        while not condition():
-            all_run = all(process.poll() is None for process in self._processes)
-            assert all_run and time.monotonic() < due_s, (self.home / "log").read_text()
-            time.sleep(0.1)
+        wait_until(condition, (self.home / "log").read_text, running=self._processes)
 
     def _wait(self) -> list[int]:
         codes = [process.wait(PATIENCE_S) for process in self._processes]

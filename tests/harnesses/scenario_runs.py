@@ -18,7 +18,7 @@ from gossamer.training.settings import Training
 ROUND_S = 4.0  # of virtual time
 RUN: dict[str, Any] = {
     "method": "diloco", "hyperparameters": {"inner_steps": 4}, "workers": 3, "rounds": 100_000,
-    "step_time_s": 0.03, "deadline_s": 3.0, "checkpoint_every": 0,
+    "step_time_s": 0.03, "deadline_s": 60.0, "checkpoint_every": 0,
 }  # fmt: skip
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+
+from harnesses.polling import wait_until
 
 PATIENCE_S = 60.0
 
@@ -48,7 +49,4 @@ def test_nothing_of_a_program_stays(tmp_path: Path, how: str) -> None:
             assert left.exists()
             process.stdin.close()
         assert process.wait(PATIENCE_S) == -9
-    due_s = time.monotonic() + PATIENCE_S
-    while left.exists():
-        assert time.monotonic() < due_s
-        time.sleep(0.01)
+    wait_until(lambda: not left.exists())

@@ -44,7 +44,8 @@ from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from harnesses.launching import PATIENCE_S, rounds_done, wait_for
+from harnesses.launching import PATIENCE_S, rounds_done
+from harnesses.polling import wait_for
 
 
 def recipe_of(**sections: Any) -> Recipe:

@@ -26,7 +26,8 @@ from gossamer.launch.resources import Needs, _issue_certificates, resources_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
-from harnesses.launching import PATIENCE_S, PROGRAM, wait_for
+from harnesses.launching import PATIENCE_S, PROGRAM
+from harnesses.polling import wait_for
 
 ASKED = ["--method", "diloco:inner_steps=1", "--workers", "2", "--rounds", "6"]
 

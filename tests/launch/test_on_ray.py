@@ -18,7 +18,8 @@ from gossamer.errors import ConfigError
 from gossamer.launch.ray_backend import import_ray
 from gossamer.report.run_folder import RunFolder
 from harnesses import warm_python
-from harnesses.launching import PROGRAM, wait_for
+from harnesses.launching import PROGRAM
+from harnesses.polling import wait_for
 from harnesses.ray_nodes import HOSTS, kill_node, three_nodes
 from harnesses.recipes import RECIPE
 

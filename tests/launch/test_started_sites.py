@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,6 +17,7 @@ from gossamer.cluster.outcome import Outcome
 from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
 from harnesses.command_line import folder, gossamer
+from harnesses.polling import wait_for
 from harnesses.ports import reserve_address
 from harnesses.processes import PATIENCE_S
 
@@ -61,10 +61,7 @@ class Machines:
         self._stack.callback(process.kill)
 
     def await_line(self, file: str, text: str) -> None:
-        until_s = time.monotonic() + PATIENCE_S
-        while text not in (log := Path(f"{file}.log").read_text()):
-            assert time.monotonic() < until_s and self.processes[file].poll() is None, log
-            time.sleep(0.05)
+        wait_for(Path(f"{file}.log"), lambda log: text in log, self.processes[file])
 
     def end(self, file: str, code: int) -> str:
         found = self.processes[file].wait(PATIENCE_S)

@@ -129,7 +129,8 @@ def test_a_process_whose_training_hangs_is_removed_although_it_receives(
     """Each repeated attempt and each update of a syncer renewed its lease."""
     more = {"fragments": 2, "due_steps": 1} if method == "decoupled_diloco" else {}
     hyperparameters = {"inner_steps": 4, **more}
-    run = cluster(**{**RUN, "method": method, "hyperparameters": hyperparameters, "hidden": 20_000})
+    options = {"method": method, "hyperparameters": hyperparameters, "deadline_s": 3.0}
+    run = cluster(**RUN | options, hidden=20_000)
     run.start_all({1: [("training", 2)]})
     run.workers[1].wait("held")
     assert run.coordinator.wait("lost", worker=1)["cause"] == "hang"

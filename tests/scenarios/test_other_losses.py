@@ -122,7 +122,7 @@ def test_a_peer_that_keeps_sending_nonsense_ends_alone(
         assert lost["worker"] == 1 and told in lost["reason"]
         assert torch.equal(result.parameters[::2], crashed.parameters[::2])
         return
-    run = cluster(**{**options, "deadline_s": 60.0})
+    run = cluster(**options)
     run.start_all(lasting_fault=(1, fault, 2))
     assert told in run.coordinator.wait("lost", worker=1)["reason"]
     for process in run.others(1):
@@ -142,7 +142,7 @@ def test_a_peer_whose_votes_are_malformed_is_outvoted(
         monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(*fault))
         assert torch.equal(simulate(**given, seed=job.seed).parameters, undisturbed)
         return
-    run = cluster(**{**options, "deadline_s": 60.0})
+    run = cluster(**options)
     run.start_all(lasting_fault=fault)
     for worker, end in run.finish().items():
         assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
@@ -191,7 +191,7 @@ def test_a_method_that_returns_early_has_not_finished_between_processes(cluster:
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, workers: int) -> None:
     """It notices nothing. The others believed it, left the round, and it trained alone."""
-    run = cluster(**{**RUN, "workers": workers, "rounds": 4, "deadline_s": 60.0})
+    run = cluster(**{**RUN, "workers": workers, "rounds": 4})
     run.start_all(lasting_fault=(0, "votes against", 2))
     assert "between worker 0 and" in run.coordinator.wait("lost", cause="faulty")["reason"]
     for process in run.others(0):
@@ -200,7 +200,7 @@ def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, wor
 
 
 def test_a_process_that_mixes_without_a_faulty_peer_says_so_once(cluster: Start) -> None:
-    run = cluster(**{**RUN, "method": "LocalM1M2", "workers": 2, "rounds": 4, "deadline_s": 60.0})
+    run = cluster(**{**RUN, "method": "LocalM1M2", "workers": 2, "rounds": 4})
     run.start_all(lasting_fault=(1, "one value too many", 1))
     assert "has not mixed with any other since round 0" in run.workers[0].wait("error")["message"]
     assert run.workers[0].find("boundary")[-1]["records"]["invalid_messages"]["count"] > 1
@@ -322,7 +322,7 @@ def test_a_process_that_was_given_up_before_it_finished_has_the_result_only_if_n
 
 def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluster: Start) -> None:
     """Worker 0 hears all votes and saves; the others do not hear it."""
-    run = cluster(**{**RUN, "rounds": 2, "deadline_s": 60.0, "checkpoint_every": 1, "saves": True})
+    run = cluster(**{**RUN, "rounds": 2, "checkpoint_every": 1, "saves": True})
     for worker in range(3):
         run.start(worker, hold=[("finishing", 2)], mute={} if worker else LAST_VOTES)
     run.workers[0].wait("boundary", round=2)

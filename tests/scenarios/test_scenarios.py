@@ -142,6 +142,7 @@ SCENARIOS = [
         Faults(crashes=[CrashAt(worker=1, **AT, return_after=9)]),
         kill_and_start,
         "crash",
+        deadline_s=60.0,
     ),
     Scenario(
         "a worker is frozen for longer than the deadline",
@@ -343,7 +344,7 @@ def test_a_checkpoint_of_an_average_that_others_repeated_is_not_used_between_pro
     cluster: Callable[..., Cluster],
 ) -> None:
     """Each went on from its own one, and the replicas differed for the rest of the run."""
-    options = {**RUN, "rounds": 12, "deadline_s": 60.0, "checkpoint_every": 1, "saves": True}
+    options = {**RUN, "rounds": 12, "checkpoint_every": 1, "saves": True}
     run, votes = cluster(**options), {"kind": "outer", "phase": 2, "round_index": 2}
     for worker in range(3):
         run.start(worker, hold=[("training", 3)], mute={} if worker else votes)

@@ -38,6 +38,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator, own_worker, train
 from harnesses.notices import noticed
+from harnesses.polling import wait_until
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_loop.py"
 
@@ -645,10 +646,7 @@ def test_the_others_wait_for_one_that_is_at_work(
             ahead_s += seconds
             heard.clear()
             assert heard.wait(PATIENCE_S)
-        due_s = time.monotonic() + PATIENCE_S
-        while slow_step and not told_by_the_other():
-            assert time.monotonic() < due_s
-            time.sleep(0.02)
+        wait_until(lambda: not slow_step or told_by_the_other())
         raise ArithmeticError
 
     def work(worker: int) -> int:

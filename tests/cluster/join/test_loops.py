@@ -18,7 +18,8 @@ from gossamer.cluster.export import read_vectors
 from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder
 from harnesses.joining import PATIENCE_S, coordinator
-from harnesses.loops import fork, found_in, run_example, run_trainer, wait_until, write_text
+from harnesses.loops import fork, found_in, run_example, run_trainer, write_text
+from harnesses.polling import wait_until
 
 
 def incarnations(address: str) -> int:

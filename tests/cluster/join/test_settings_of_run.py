@@ -28,7 +28,7 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import RunSettings, decode, encode
 from gossamer.methods import FORMER_METHODS, METHODS, PRESETS
 from harnesses.joining import PATIENCE_S, serving
-from harnesses.loops import wait_until
+from harnesses.polling import wait_until
 from harnesses.ports import reserve_address, reserve_port
 
 SHARED = (

@@ -27,6 +27,7 @@ from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.methods import Method
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, with_syncers
+from harnesses.polling import wait_until
 
 Hook = Callable[[Any], object]
 
@@ -50,13 +51,6 @@ def learner(
                 parameter.data -= samples
             run.step(0.0, num_samples=samples)
     return nn.utils.parameters_to_vector(model.parameters()).detach(), run.summary
-
-
-def wait_until(is_so: Callable[[], object]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not is_so():
-        assert time.monotonic() < until_s
-        time.sleep(0.01)
 
 
 @pytest.mark.parametrize(

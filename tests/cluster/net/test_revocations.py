@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -25,6 +24,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, LinkFailed, OutOfSync
 from harnesses.coordinators import ManualClock, Worker, running
+from harnesses.polling import until
 from harnesses.programs import make_job, warm_up
 from harnesses.transports import connected
 
@@ -36,11 +36,6 @@ def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     certs.issue(tmp_path / "made", 2, ["node.example"])
     shutil.copytree(tmp_path / "made", tmp_path / "old")
     return tmp_path / "made"
-
-
-async def until(holds: Callable[[], object]) -> None:
-    while not holds():
-        await asyncio.sleep(0.01)
 
 
 def warnings_of(it: Coordinator) -> str:

@@ -25,6 +25,7 @@ from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.utils import checkpoint_folders, heartbeat, pieces
 from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.polling import wait_until
 
 NUM_TENSORS = 6
 # A worker warns by its own clock, which the tests do not hold.
@@ -33,13 +34,6 @@ NUM_TENSORS = 6
 @pytest.fixture(autouse=True)
 def all_work_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.cluster.process.trainer.MOMENT_S", 0.0, raising=False)
-
-
-def until(condition: Callable[[], object]) -> None:
-    due_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < due_s
-        time.sleep(0.005)
 
 
 class TwoWorkers:
@@ -88,8 +82,8 @@ class TwoWorkers:
 
     def _await_reports(self) -> None:
         due = [count + 2 for count in self._reports]
-        until(lambda: self.losses or self._reports[1] >= due[1])
-        until(lambda: self.losses or self._reports[0] >= due[0] or not self.is_other_running())
+        wait_until(lambda: self.losses or self._reports[1] >= due[1])
+        wait_until(lambda: self.losses or self._reports[0] >= due[0] or not self.is_other_running())
 
     def run(self) -> list[int]:
         method = gm.DiLoCo(inner_steps=1)
@@ -147,7 +141,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
             assert not workers.losses  # after two deadlines
             for _ in range(4):
                 workers.pass_time(6.0)
-            until(lambda: workers.losses and not workers.is_other_running())
+            wait_until(lambda: workers.losses and not workers.is_other_running())
         return raw_bytes(tensor)
 
     monkeypatch.setattr(pieces, "raw_bytes", hanging)

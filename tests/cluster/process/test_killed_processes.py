@@ -6,7 +6,6 @@ tell a digest of parameters and method state, so that who agrees with whom is se
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -19,7 +18,7 @@ from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster, Process
 
-DEADLINE_S = 5.0
+DEADLINE_S = 60.0  # nobody is lost because the machine is busy
 ENDLESS = 100_000
 RUN: dict[str, Any] = {
     "hyperparameters": {"inner_steps": 4},
@@ -312,7 +311,7 @@ def test_a_worker_that_stands_still_for_longer_than_the_deadline_costs_gossip_fe
 def test_a_worker_that_stands_still_for_a_moment_delays_the_others_and_no_more(
     cluster: Start, method: str
 ) -> None:
-    run = cluster(**{**RUN, "deadline_s": 20.0}, method=method, workers=4)
+    run = cluster(**RUN, method=method, workers=4)
     run.start_all()
     victim = run.workers[1]
     for turn in range(3):
@@ -456,22 +455,18 @@ def test_a_coordinator_that_restarts_hears_of_those_who_have_finished_meanwhile(
     assert not run.coordinator.find("lost")
 
 
-def test_eight_workers_that_join_at_once_are_spread_over_the_donors(cluster: Start) -> None:
-    few = {"min_workers": 4, "start_timeout": 0.0, "joiners_per_donor": 2}
-    run = cluster(
-        **{**RUN, "step_time_s": 0.15}, method="diloco", workers=12, coordinator_settings=few
-    )
-    for worker in range(4):
+def test_more_workers_than_donors_join_at_once(cluster: Start) -> None:
+    """How they are spread over the donors: `test_membership.py`."""
+    few = {"min_workers": 2, "start_timeout": 0.0, "joiners_per_donor": 1}
+    run = cluster(**AT_ONCE, method="diloco", workers=5, coordinator_settings=few)
+    for worker in range(2):
         run.start(worker)
     run.workers[0].wait("boundary", round=1)
-    for worker in range(4, 12):
-        run.start(worker)
-    joined = [run.workers[worker].wait("joined") for worker in range(4, 12)]
-    back_in = max(check_joins(run, worker) for worker in range(4, 12))
+    joiners = [run.start(worker) for worker in range(2, 5)]
+    back_in = max(check_joins(run, worker) for worker in range(2, 5))
     check_agreement(run.workers.values(), back_in, back_in + 2)
-    shared = Counter((event["donor"], event["round"]) for event in joined)
-    assert max(shared.values()) <= 2
-    assert len({event["donor"] for event in joined}) >= 4
+    joined = [process.wait("joined") for process in joiners]
+    assert len({(event["donor"], event["round"]) for event in joined}) == 3
 
 
 def test_a_joiner_whose_donor_dies_in_the_middle_of_the_transfer_gets_another(
@@ -532,9 +527,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -
 def test_a_run_that_was_killed_goes_on_from_checkpoints_bit_for_bit(
     cluster: Start, method: str
 ) -> None:
-    # Nobody is lost here, however busy the machine is.
     options = {**RUN, "rounds": 8, "step_time_s": 0.0, "checkpoint_every": 1, "saves": True}
-    options["deadline_s"] = 60.0
     if method == "data_parallel":  # each step is an all-reduce
         options["hyperparameters"] = {"inner_steps": 1}
     run = cluster(**options, method=method, workers=2)

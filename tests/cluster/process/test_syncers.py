@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -30,6 +29,7 @@ from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 from harnesses.launching import rounds_done
+from harnesses.polling import wait_until
 from harnesses.processes import PATIENCE_S, Cluster
 from harnesses.scavenging_runs import goes_on, has_merged, newest
 
@@ -314,10 +314,7 @@ def stopped_at_round(tmp_path: Path, rounds: int, out: Path) -> None:
     with log.open("w") as file:
         launcher = subprocess.Popen([*command, "--out", str(out)], stderr=file, stdout=file)
     try:
-        due_s = time.monotonic() + PATIENCE_S
-        while rounds_done(out) < rounds:
-            assert launcher.poll() is None and time.monotonic() < due_s, log.read_text()
-            time.sleep(0.05)
+        wait_until(lambda: rounds_done(out) >= rounds, log.read_text, running=[launcher])
         launcher.send_signal(signal.SIGINT)
         assert launcher.wait(PATIENCE_S) == 130, log.read_text()
     finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from gossamer.cluster.relay.protocol import MemberPort, TunnelSettings
 from gossamer.cluster.relay_process import serve_relay
 from gossamer.errors import ConfigError
 from harnesses.coordinators import RECIPE, Worker, running
+from harnesses.polling import until
 from harnesses.programs import make_job, warm_up
 from harnesses.relays import Proxy, closed_address, http_proxy
 
@@ -32,11 +32,6 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("certs")
     assert run(["certs", "--out", str(folder), "--workers", "2", "--relay"]) == 0
     return folder
-
-
-async def until(holds: Callable[[], object]) -> None:
-    while not holds():
-        await asyncio.sleep(0.01)
 
 
 async def test_closed_sites_move_to_a_relay_that_comes_and_back_and_lose_no_round(

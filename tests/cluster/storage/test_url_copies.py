@@ -27,8 +27,9 @@ from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed,
 from gossamer.utils.files import refuse_url
 from harnesses.checkpoints import save as save_rounds
 from harnesses.joining import coordinator
-from harnesses.loops import fork, wait_until
+from harnesses.loops import fork
 from harnesses.notices import Notices
+from harnesses.polling import wait_until
 from harnesses.url_copies import copy_now, copy_of
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -23,6 +23,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, LinkFailed
 from harnesses.joining import coordinator
+from harnesses.polling import until
 
 PATIENCE_S = 60.0
 TAG = Tag("mix", 0)
@@ -71,11 +72,6 @@ async def transports(count: int, keepalive_s: float = 20.0) -> AsyncIterator[lis
         for end, copier in zip(ends, copiers, strict=True):
             await end.close(0.0)
             copier.close()
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("where", [FROM_DEVICE, TO_DEVICE])

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
@@ -36,6 +36,7 @@ from gossamer.errors import ConfigError, LinkFailed, PayloadCorrupt, PayloadNotF
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
 from harnesses.notices import Notices
+from harnesses.polling import until
 from harnesses.ports import reserve_port
 from harnesses.transports import RUN, connected
 
@@ -51,12 +52,6 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("certs")
     issue(folder, 3)
     return folder
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 @asynccontextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,6 +21,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
+from harnesses.polling import until
 from harnesses.transports import connected
 
 PATIENCE_S = 60.0
@@ -107,12 +108,6 @@ async def path_of(num_wires: int, **limits: Any) -> AsyncIterator[tuple[Any, ...
 @pytest.fixture(autouse=True)
 def found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pusher, "ConnectionSearch", Found)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 async def stalled(first: GrpcTransport, path: Path) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import shutil
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,6 +30,7 @@ from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
 from gossamer.testing.harness import numbers, same_bits
 from harnesses.notices import Notices
+from harnesses.polling import until
 from harnesses.ports import reserve_port
 from harnesses.shard_groups import shard_groups, sharded
 
@@ -95,11 +96,6 @@ async def passed(sender: Worker, receiver: Worker, payload: Tensor, tag: Tag = T
     received = await receiver.transport.recv(sender.transport.worker, tag, PATIENCE_S)
     await transfer.delivered()
     return received
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.002)
 
 
 @pytest.fixture

@@ -30,6 +30,7 @@ from gossamer.errors import (
 )
 from gossamer.testing.harness import PATIENCE_S, fate, numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
+from harnesses.polling import until
 from harnesses.transports import connected
 
 LIMITS = Limits(keepalive=1.0)
@@ -42,12 +43,6 @@ def make(worker: int, rate: float | None = None, listen: str = "127.0.0.1:0") ->
 
 
 two = partial(connected, LIMITS)
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 async def test_a_receiver_that_closes_during_its_first_answer_logs_no_traceback(
