@@ -3,10 +3,11 @@
 # needs; the other targets add everything for development.
 
 PYTHON ?= python3
+TIER := standard
 BIN := .venv/bin
 STAMP := .venv/.made
 DEMO_STAMP := .venv/.made-for-demo
-PYTEST := $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
 DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl
@@ -15,11 +16,13 @@ DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl
 .DEFAULT_GOAL := help
 # Two installations into .venv must not overlap.
 .NOTPARALLEL:
+# With it, each of pytest's workers would compile all tests in every run.
+unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo 'make demo         compare four methods with one worker alone on the shipped text'
-	@echo 'make test         the whole test suite'
-	@echo 'make quick        the tests that start no processes'
+	@echo 'make test         every test; with TIER=full, every case of each too'
+	@echo 'make quick        the first tests of each file, in about two minutes'
 	@echo 'make sites        sites in namespaces, Slurm, Kubernetes and torchtitan (Debian, as root)'
 	@echo 'make lint         ruff and mypy'
 	@echo 'make docs         the documentation site, in build/docs/site'
@@ -37,10 +40,12 @@ demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 # conftest.py gives them: a file's tests share Ray's nodes, imports and reference runs.
 test: $(STAMP)
 	$(BIN)/python -m compileall -q src
-	$(PYTEST)
+	$(PYTEST) -n 4 --tier $(TIER)
 
+# These tests hardly wait, and each further worker would import all tests once more.
 quick: $(STAMP)
-	$(PYTEST) -m 'not processes'
+	$(BIN)/python -m compileall -q src
+	$(PYTEST) -n 2 --tier quick
 
 # The check of torchtitan installs its packages itself, below build/.
 sites: $(STAMP)

@@ -27,6 +27,7 @@ from hypothesis import HealthCheck, settings
 
 from gossamer.notices import StderrHandler
 from gossamer.utils.gc_tuning import YOUNG_MAX
+from harnesses import tiers
 from harnesses import warm_python as warm
 from harnesses.notices import Notices, noticed
 from harnesses.process_marks import ProcessMarks
@@ -34,12 +35,6 @@ from harnesses.process_marks import ProcessMarks
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays
 torch.set_num_threads(1)
-# A busy machine is no failure, and examples are the same each time: one that a run finds by chance
-# would fail a change that has nothing to do with it.
-settings.register_profile(
-    "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
-)
-settings.load_profile("steady")
 _LONG_AND_LATE = ("tests/scenarios/", "tests/sim/test_world_", "tests/training/test_devices.py")
 BOUND_S = 200.0  # for a test that is a coroutine
 _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH lacks them
@@ -63,9 +58,21 @@ logging.getLogger("asyncio").addFilter(_is_of_this_test)
 logging.getLogger("gossamer.notices").addHandler(StderrHandler())
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "see tests/harnesses/tiers.py; default: standard, or full if a test is named with ::"
+    parser.addoption("--tier", choices=tiers.TIERS, help=text)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Watch for processes, and start the warm Python's server once for all of xdist's workers."""
     config.pluginmanager.register(ProcessMarks(config))
+    # A busy machine is no failure, and examples are the same each time: one that a run finds by
+    # chance would fail a change that has nothing to do with it.
+    settings.register_profile(
+        "steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow],
+        max_examples=tiers.EXAMPLES[tiers.tier_of(config)],
+    )  # fmt: skip
+    settings.load_profile("steady")
     if warm.FOLDER in os.environ:
         return
     folder = tempfile.TemporaryDirectory(prefix="warm-")
@@ -88,9 +95,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(stop)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with long files that would come last, so that no core is left alone with one."""
-    items.sort(key=lambda item: not item.nodeid.startswith(_LONG_AND_LATE))
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the tier's tests. Long files come first, so that no core is left alone with one."""
+    kept = tiers.select(items, tiers.tier_of(config))
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = sorted(kept, key=lambda item: not item.nodeid.startswith(_LONG_AND_LATE))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -139,6 +148,12 @@ def pytest_runtest_teardown() -> None:
     """Undo `run.threads` of a command that ran in this process: it would slow all later tests."""
     if torch.get_num_threads() != 1:
         torch.set_num_threads(1)
+
+
+@pytest.fixture
+def undrawn_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the figures of pages empty, as Bokeh takes seconds for them."""
+    monkeypatch.setattr("gossamer.report.page._item", lambda plot: {})
 
 
 @pytest.fixture

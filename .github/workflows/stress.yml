@@ -13,6 +13,19 @@ env:
   UV_TORCH_BACKEND: cpu # saves gigabytes
 
 jobs:
+  full:
+    name: Every case of the test suite
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v7
+      - run: uv pip install --editable '.[dev]'
+      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier full
+
   stress:
     name: ${{ matrix.check }}
     runs-on: ubuntu-latest

@@ -111,9 +111,14 @@ CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
 MAY_SEE_THE_CLOCK = {"cli.py", "commands", "report", "cluster", "launch"}
 
 
-def imports_of(tree: ast.AST, module: str) -> Iterator[tuple[int, str]]:
+@functools.cache  # several tests read each file
+def import_statements(source: str) -> list[ast.AST]:
+    return [n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.Import | ast.ImportFrom)]
+
+
+def imports_of(source: str, module: str) -> Iterator[tuple[int, str]]:
     """(line, dotted name) of every import, those inside functions included."""
-    for node in ast.walk(tree):
+    for node in import_statements(source):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -164,7 +169,7 @@ def offences(source: str, path: Path) -> list[str]:
     relative = path.relative_to(PACKAGE)
     layer = relative.parts[0]
     found = []
-    for line, name in imports_of(ast.parse(source), module_of(path)):
+    for line, name in imports_of(source, module_of(path)):
         where = f"{relative}:{line} imports {name}"
         if layer in MAY_IMPORT and not is_below(name, MAY_IMPORT[layer]):
             found.append(where)
@@ -275,7 +280,7 @@ def module_imports() -> dict[str, set[str]]:
         module: {
             # The name that is imported is a module, or stands in one.
             name if name in modules else name.rpartition(".")[0]
-            for _, name in imports_of(ast.parse(path.read_text()), module_of(path))
+            for _, name in imports_of(path.read_text(), module_of(path))
             if name.startswith("gossamer.")
         }
         for module, path in modules.items()

@@ -42,8 +42,13 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 parsed = functools.cache(ast.parse)  # several tests read each file
 
 
+@functools.cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(tree))
+
+
 def functions(tree: ast.AST) -> Iterator[Function]:
-    return (n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
+    return (n for n in nodes_of(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef))
 
 
 def code_lines(function: Function) -> int:
@@ -102,7 +107,7 @@ def repeated_classes(sources: Iterable[tuple[str, str]]) -> dict[str, list[str]]
     """Class names that are defined more than once in one package, each with its files."""
     files = defaultdict(list)
     for source, name in sources:
-        for node in ast.walk(parsed(source)):
+        for node in nodes_of(parsed(source)):
             if isinstance(node, ast.ClassDef):
                 files[(Path(name).parent / node.name).as_posix()].append(name)
     return {name: places for name, places in files.items() if len(places) > 1}

@@ -25,10 +25,17 @@ BENCHMARK = runpy.run_path(str(TESTS.parent / "benchmarks" / "gpu.py"))
 # The device must be there before the first backward pass, and no process can fork after one on it.
 # With `gossamer.cli` imported, the server does none.
 STARTUP = """
+import gc
+gc.disable()
 import toy_device
 toy_device.register()
 import gossamer.cli, gossamer.cluster.process.worker, gossamer.launch.recipe_session, torch._dynamo
+import gossamer.tasks.text, gossamer.utils.gc_tuning
 gossamer.cli.parser()
+gossamer.tasks.text.TextTask().read()
+gc.freeze()
+gc.set_threshold(gossamer.utils.gc_tuning.YOUNG_MAX)
+gc.enable()
 """
 
 

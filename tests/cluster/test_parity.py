@@ -1,4 +1,4 @@
-"""The cluster and the simulator give the same bits: four processes over gRPC, three rounds each."""
+"""The cluster and the simulator give the same bits: processes over gRPC, three rounds each."""
 
 from __future__ import annotations
 
@@ -52,6 +52,11 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("ad_psgd", {"inner_steps": 6, "wait_for_meetings": True}),
     ("a2cid2", {"inner_steps": 6, "wait_for_meetings": True, "topology": "ring"}),
 ]
+# These differ from DiLoCo and Local MixVR only in their arithmetic, which two workers show.
+ONLY_AVERAGING = {
+    "data_parallel", "local_sgd", "minibatch_sgd", "minibatch_asgd", "local_momentum",
+    "slowcal_sgd", "fedac", "mu2_sgd", "anytime_sgd", "storm",
+}  # fmt: skip
 
 
 @pytest.mark.parametrize(
@@ -62,7 +67,10 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
 def test_a_cluster_run_equals_the_simulators_bit_for_bit(
     cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any]
 ) -> None:
-    run = cluster(method=method, hyperparameters=hyperparameters, workers=4, rounds=3, hidden=200)
+    workers = 2 if method in ONLY_AVERAGING else 4
+    run = cluster(
+        method=method, hyperparameters=hyperparameters, workers=workers, rounds=3, hidden=200
+    )
     run.start_all()
     job = run.job
     simulated = simulate(method=job.method, task=job.task, training=job.training, seed=job.seed)

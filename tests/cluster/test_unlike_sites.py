@@ -135,6 +135,7 @@ def test_the_same_batches_are_noticed_despite_rounding(
     assert ("workers 0 and 1 have the same losses" in caplog.text) is are_same
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("noise", [1e-4, 1e-3, 1e-2, 0.3])
 def test_a_common_trend_is_no_sign_of_the_same_batches(noise: float, dtype: torch.dtype) -> None:

@@ -137,6 +137,7 @@ MIXERS: list[tuple[str, dict[str, object]]] = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("name", "given_"), MIXERS)
 @pytest.mark.parametrize("probability", [0.0, 0.2])
 def test_a_methods_mean_does_not_depend_on_the_codec(

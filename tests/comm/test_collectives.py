@@ -245,7 +245,6 @@ PLANS = {
 
 
 @given(**PLANS)
-@settings(max_examples=40)
 def test_an_average_of_survivors_conserves_the_sum_whatever_is_lost(
     unit: str, num_workers: int, probability: float, seed: int, size: int
 ) -> None:
@@ -281,7 +280,6 @@ def test_an_average_of_survivors_conserves_the_sum_whatever_is_lost(
 
 
 @given(**PLANS)
-@settings(max_examples=40)
 def test_a_pair_that_loses_a_message_keeps_its_own_on_both_sides(
     unit: str, num_workers: int, probability: float, seed: int, size: int
 ) -> None:
@@ -302,7 +300,6 @@ def test_a_pair_that_loses_a_message_keeps_its_own_on_both_sides(
 
 
 @given(**PLANS)
-@settings(max_examples=40)
 def test_an_all_reduce_is_all_or_nothing(
     unit: str, num_workers: int, probability: float, seed: int, size: int
 ) -> None:

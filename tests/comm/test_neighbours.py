@@ -53,6 +53,7 @@ def stacked(outcome: Outcome[Any]) -> np.ndarray:
     return np.stack([result[0].numpy() for result in outcome.results.values()])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
 @pytest.mark.parametrize("name", NAMED)
 def test_workers_apply_the_rows_of_the_matrix(name: str, num_workers: int) -> None:

@@ -52,6 +52,7 @@ def agreed_distance(logits: list[Tensor]) -> float:
     return distance
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("shape", [(4, 128, 1000), (20000, 10), (64, 20000)], ids=str)
 @pytest.mark.parametrize(("spread", "apart"), [(0, 0.3), (4, 0.01), (4, 3)])
 def test_the_distance_of_large_predictions_is_close_to_the_exact_one(
@@ -80,6 +81,7 @@ def test_only_the_chosen_positions_are_copied() -> None:
     assert log_probabilities(terabyte, 4).shape == (4, 2**18)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES.keys())
 @pytest.mark.parametrize(("task", "phase", "mix2"), [(TinyMLP, 0, "global"), (Wide, 1, "pair")])
 def test_all_mix_if_one_does_not_know_the_distance(

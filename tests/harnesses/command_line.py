@@ -24,7 +24,7 @@ seed = 5
 
 [task]
 name = "text"
-model = "llama-tiny"
+model = "llama-nano"
 data = "shakespeare"
 eval_sequences = 4
 probe_sequences = 1

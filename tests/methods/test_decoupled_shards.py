@@ -60,6 +60,7 @@ def sharded(method: DecoupledDiLoCo, **given: Any) -> SimulationResult:
     return run(method, workers=M, timing=STEADY, **given)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("settings", [{"quorum": M}, {}, {"merge": "average", "syncers": 2}])
 @pytest.mark.parametrize("due_steps", [None, 2])
 def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(

@@ -63,6 +63,7 @@ def by_matrices(method: DSGD, *, workers: int, steps: int) -> np.ndarray:
 TOPOLOGIES = ["ring", "star", "exponential", "one_peer_exponential", "random_pairs", "random_ring"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize(("local_steps", "gossip_steps"), [(0, 1), (3, 1), (2, 2)])

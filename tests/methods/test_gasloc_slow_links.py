@@ -147,6 +147,7 @@ def test_stale_differences_do_not_build_up(rates: dict[int, float]) -> None:
     assert result.parameters.std() < 4 * task.train_batch(0, 0).std()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("topology", ["random_ring", "random_pairs"])
 @pytest.mark.parametrize(("before", "now"), [(0.02, 1.0), (1.0, 0.1)])
 def test_a_link_that_changes_is_noticed_in_a_round(

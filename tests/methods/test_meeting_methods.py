@@ -87,6 +87,7 @@ def replay(topology: str, rate: float, *, eta: float, alpha_tilde: float) -> np.
     return x
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("topology", ["complete", "ring"])
 @pytest.mark.parametrize("rate", [0.5, 2.0])
@@ -98,6 +99,7 @@ def test_ad_psgd_is_an_atomic_replay(topology: str, rate: float, waits: bool) ->
     np.testing.assert_allclose(run(method).parameters.numpy(), expected, rtol=0, atol=1e-13)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("topology", ["star", "ring"])
 def test_a2cid2_is_an_atomic_replay(topology: str, waits: bool) -> None:

@@ -65,6 +65,7 @@ def by_matrices(topology: str, *, workers: int, steps: int) -> tuple[np.ndarray,
     return x / q[:, None], q
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "topology",
     ["one_peer_exponential", "exponential", "ring", "star", "erdos_renyi", "random_pairs"],

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
@@ -87,7 +87,6 @@ def test_balanced_is_a_deterministic_partition_near_the_bound(
     assert [sorted(f.names) for f in again] == [sorted(f.names) for f in fragments]
 
 
-@settings(max_examples=60)
 @given(sizes=st.lists(st.integers(1, 60), min_size=1, max_size=7), count=st.integers(1, 3))
 def test_balanced_is_within_four_thirds_of_the_best_possible(sizes: list[int], count: int) -> None:
     count = min(count, len(sizes))

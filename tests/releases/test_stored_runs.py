@@ -71,6 +71,7 @@ def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_
     torch.testing.assert_close(load_file(run / "workers.safetensors"), load_file(ended))
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 @each_release
 def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     runs = [str(copy(release, run.name, tmp_path)) for run in (STORED / release).glob("*-*")]

@@ -38,6 +38,7 @@ def test_a_released_tape_is_replayed(
     check_replay(name, tmp_path, monkeypatch)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("adds", [False, True])
 @pytest.mark.parametrize("name", ["diloco", "factored", "streaming"])
 def test_averages_may_compute_more_or_less_than_in_the_release(

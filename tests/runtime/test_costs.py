@@ -231,6 +231,7 @@ def with_joiner(
     )  # fmt: skip
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("name", "settings", "most"),
     [("diloco", {}, 3), ("diloco", {"codec": "bf16"}, 1.5), ("LocalM1M2", {}, 3),

@@ -268,6 +268,7 @@ def test_diloco_repeats_what_a_wrong_payload_has_spoilt(
     assert torch.equal(run(DiLoCo(inner_steps=2)).parameters, undisturbed.parameters)
 
 
+@pytest.mark.matrix
 @damages
 @pytest.mark.parametrize("codec", ["none", "int8"])
 @pytest.mark.parametrize("kind", [AsyncDiLoCo, DecoupledDiLoCo])

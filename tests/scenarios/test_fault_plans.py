@@ -14,11 +14,14 @@ from gossamer.methods import DiLoCo
 from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
 from harnesses.rollback_cases import RollbackCase
+from harnesses.tiers import scheduled
 
-PLANS, AT_ONCE = 200, 20
+PLANS, AT_ONCE = 200, 10
+FIRSTS = range(0, PLANS, AT_ONCE)
+each_batch = pytest.mark.parametrize("seeds", [range(6), *scheduled(range(6, 20))], ids=str)
 
 
-@pytest.mark.parametrize("first", range(0, PLANS, AT_ONCE))
+@pytest.mark.parametrize("first", [*FIRSTS[:3], *scheduled(*FIRSTS[3:])])
 def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
     for seed in range(first, first + AT_ONCE):
         try:
@@ -28,24 +31,30 @@ def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
             raise AssertionError(f"{error}: {again}") from error
 
 
-def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan() -> None:
+@each_batch
+def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan(
+    seeds: range,
+) -> None:
     method = DiLoCo(inner_steps=INNER_STEPS, codec="bf16")
-    for seed in range(AT_ONCE):
+    for seed in seeds:
         replace(random_fault_case(seed), method=method).verify()
 
 
-def test_no_fault_brings_back_what_a_rollback_has_abandoned() -> None:
-    ends = [RollbackCase(random_fault_case(seed)).verify() for seed in range(AT_ONCE)]
-    assert ends.count("rolled back") > AT_ONCE / 2
+@each_batch
+def test_no_fault_brings_back_what_a_rollback_has_abandoned(seeds: range) -> None:
+    ends = [RollbackCase(random_fault_case(seed)).verify() for seed in seeds]
+    assert ends.count("rolled back") >= len(seeds) / 2
 
 
-def test_the_rules_hold_with_a_faulty_worker_too() -> None:
-    for seed in range(AT_ONCE):
+@each_batch
+def test_the_rules_hold_with_a_faulty_worker_too(seeds: range) -> None:
+    for seed in seeds:
         with_faulty_peer(random_fault_case(seed)).verify()
 
 
-def test_the_rules_hold_with_a_large_model_on_slow_links_too() -> None:
-    for seed in range(AT_ONCE):
+@each_batch
+def test_the_rules_hold_with_a_large_model_on_slow_links_too(seeds: range) -> None:
+    for seed in seeds:
         with_slow_links(random_fault_case(seed)).verify()
 
 

@@ -23,6 +23,7 @@ from harnesses.listeners import Warnings
 from harnesses.processes import Cluster
 from harnesses.programs import make_job
 from harnesses.scenario_runs import RUN
+from harnesses.tiers import scheduled
 
 Start = Callable[..., Cluster]
 DEADLINE_S = 8.0
@@ -55,6 +56,7 @@ def losses_of(result: SimulationResult) -> list[tuple[int, str]]:
     return [(e["worker"], e["cause"]) for e in result.history if e["kind"] == "lost"]
 
 
+@pytest.mark.matrix
 @each_slow_link
 @pytest.mark.parametrize(("method", "size"), [("diloco", 9000), ("local_mixvr", 400)])
 def test_a_simulated_average_over_slow_links_does_not_depend_on_the_deadline(
@@ -69,6 +71,7 @@ def test_a_simulated_average_over_slow_links_does_not_depend_on_the_deadline(
     assert any("is still receiving from worker" in line for line in warnings.said)
 
 
+@pytest.mark.matrix
 @each_slow_link
 @pytest.mark.parametrize(
     "method", ["GlobalM1", "LocalM1M2", "gasloc", "ad_psgd", "sgp", "async_diloco"]
@@ -94,7 +97,7 @@ def test_a_slow_partner_costs_no_simulated_worker_its_place() -> None:
     assert losses_of(simulated("ad_psgd", {}, rounds=8, timing=timing)) == []
 
 
-@pytest.mark.parametrize("method", ["diloco", "GlobalM1LocalM2", "ad_psgd", "sgp"])
+@pytest.mark.parametrize("method", ["diloco", "GlobalM1LocalM2", *scheduled("ad_psgd", "sgp")])
 def test_a_simulated_joiner_waits_for_a_donor_that_is_behind_the_others(method: str) -> None:
     faults = Faults(crashes=[CrashAt(worker=2, start=20, return_after=5)])
     result = simulated(method, SLOW_LINKS["all links"], rounds=8, faults=faults)

@@ -80,6 +80,7 @@ def test_a_process_that_saves_for_longer_than_the_deadline_keeps_its_place(clust
     assert not run.coordinator.find("lost")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("world", ["simulated", "processes"])
 @pytest.mark.parametrize("damage", ["one value too many", "NaN"])
 def test_a_peer_that_sends_nonsense_once_changes_nothing(
@@ -104,6 +105,7 @@ def test_a_peer_that_sends_nonsense_once_changes_nothing(
         assert end["summary"]["records"]["retries"]["count"] > 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("world", ["simulated", "processes"])
 @pytest.mark.parametrize("fault", ["one value too many", "NaN", "a later round"])
 def test_a_peer_that_keeps_sending_nonsense_ends_alone(
@@ -148,6 +150,7 @@ def test_a_peer_whose_votes_are_malformed_is_outvoted(
         assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("codec", ["none", "bf16"])
 @pytest.mark.parametrize(("workers", "faulty"), [(2, 1), (3, 0)])
 @pytest.mark.parametrize("fault", FAULTS)

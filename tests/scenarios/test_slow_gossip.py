@@ -107,6 +107,7 @@ def test_a_slow_worker_is_waited_for_along_a_ring_and_without_the_coordinator() 
     assert any("for worker 1, which is held up by worker 0" in line for line in warnings.said)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("method", ["gasloc", "GlobalM1LocalM2", "sgp", "ad_psgd"])
 @pytest.mark.parametrize(
     "fault",
@@ -160,6 +161,7 @@ def test_the_first_repeated_average_is_warned_of_with_its_cause() -> None:
     assert all("in round 0: worker 2 " in line for line in repeats)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("method", ["gasloc", "GlobalM1LocalM2", "LocalM1M2", "sgp"])
 @pytest.mark.parametrize(
     ("group", "duration", "told"),

@@ -87,6 +87,7 @@ def test_links_that_cannot_carry_a_run_get_one_line_whose_settings_fit(
 @pytest.mark.parametrize(
     ("slow", "steps"), [({"speed": 0.5}, "by_speed"), ({"link": 0.1}, "by_time")]
 )
+@pytest.mark.matrix
 def test_a_straggler_is_named_once_with_the_setting_that_helps(
     method: str, slow: dict[str, float], steps: str
 ) -> None:

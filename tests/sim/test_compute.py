@@ -8,7 +8,7 @@ import statistics
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError, InvariantViolated
@@ -102,7 +102,6 @@ _FAULTS: dict[str, Any] = {
     st.sampled_from([{}, {"jitter": 0.3}, {"stall_probability": 0.1, "stall_time": 2}]),
     st.sampled_from([{}, _FAULTS]),
 )
-@settings(max_examples=60)
 def test_the_same_steps_in_several_calls_end_at_the_same_nanosecond(
     parts: list[int], start_ns: int, timing: dict[str, Any], faults: dict[str, Any]
 ) -> None:
@@ -115,7 +114,6 @@ def test_the_same_steps_in_several_calls_end_at_the_same_nanosecond(
 
 
 @given(st.integers(0, 600 * NS_PER_S), st.integers(1, 200), st.sampled_from([0.0, 0.3]))
-@settings(max_examples=60)
 def test_work_done_equals_time_weighted_by_speed(
     start_ns: int, num_steps: int, jitter: float
 ) -> None:

@@ -127,6 +127,7 @@ PLANS = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("plan", range(len(PLANS)))
 @pytest.mark.parametrize("method", [METHODS[2], METHODS[3]], ids=lambda m: m.name)
 def test_a_run_that_is_stopped_wherever_faults_allow_it(method, plan, tmp_path):

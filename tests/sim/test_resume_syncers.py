@@ -124,6 +124,7 @@ PLANS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize("name", ["loose", "default", "async"])
 def test_resumed_is_uninterrupted_under_faults(name: str, plan: str, tmp_path: Path) -> None:

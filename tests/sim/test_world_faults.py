@@ -73,6 +73,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("policy", ["donor", "reset", "keep"])
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_crashed_worker_returns_with_its_donors_state(method, policy):

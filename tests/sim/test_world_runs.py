@@ -31,6 +31,7 @@ PUBLISHED = {  # percent at 100 and 200 Mbit/s; algorithms: T / (max(T, mix1) + 
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("latency", "tolerance"), [("0ms", 0.5), ("30ms", 1.0)])
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_utilisation_comes_out_of_the_real_methods(name, latency, tolerance):

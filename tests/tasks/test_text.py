@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 from torch import Tensor, nn
@@ -47,7 +47,6 @@ def prepared(data: Path | str, workers: int = 3, seed: int = 0, **changes: int) 
 # ------------------------------------------------------------------------------ the division
 
 
-@settings(max_examples=60)
 @given(size=st.integers(400, 6000), sequences=st.integers(1, 40), length=st.integers(1, 20))
 def test_parts_of_a_text_are_disjoint_and_complete(size: int, sequences: int, length: int) -> None:
     text = np.arange(size, dtype=np.uint16)  # every byte is its own position
@@ -68,7 +67,6 @@ def test_parts_of_a_text_are_disjoint_and_complete(size: int, sequences: int, le
         assert len(np.unique(held_out // math.ceil(size / 5))) == 5
 
 
-@settings(max_examples=60)
 @given(edges=st.lists(st.integers(0, 40), min_size=2, max_size=8), data=st.data())
 def test_stretches_read_as_if_they_were_joined(edges: list[int], data: st.DataObject) -> None:
     whole = np.arange(40)
@@ -128,7 +126,6 @@ def _at_a_seam(seen: NDArray[np.int64], blocks: tuple[tuple[int, int], ...]) -> 
 # -------------------------------------------------------------------------------- the order
 
 
-@settings(max_examples=60)
 @given(
     size=st.integers(3, 400),
     length=st.integers(1, 30),

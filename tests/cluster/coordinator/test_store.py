@@ -12,6 +12,7 @@ import pytest
 
 from gossamer.cluster.coordinator.store import SCHEMA_VERSION, Store
 from gossamer.errors import CheckpointError, ConfigError
+from harnesses.tiers import scheduled
 
 # Saves version 1, then version 2, and kills itself at one statement of the second transaction.
 VICTIM = """
@@ -82,7 +83,7 @@ for version in range(1, 10_000):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("begun", [1, 4, 7])
+@pytest.mark.parametrize("begun", [4, *scheduled(1, 7)])
 def test_a_process_killed_at_any_moment_loses_nothing_that_was_saved(
     tmp_path: Path, begun: int
 ) -> None:

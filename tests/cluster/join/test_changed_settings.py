@@ -55,6 +55,7 @@ class Program:
         return values
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("make", SCHEDULERS.values(), ids=SCHEDULERS)
 def test_a_change_holds_and_an_unchanged_program_is_none(make: Any, is_released: bool) -> None:

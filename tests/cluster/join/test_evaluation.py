@@ -231,7 +231,7 @@ os._exit(index == 2 and any(os.waitpid(child, 0)[1] for child in children))
 """
 
 
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_a_sharded_site_is_evaluated_and_compared_with_a_plain_one(tmp_path: Path) -> None:
     events = Events(list)
     with with_syncers(tmp_path, METHODS[1], 2, 50, measure_every=2, listener=events) as (

@@ -196,6 +196,7 @@ def test_a_step_outside_with_is_refused() -> None:
         UserEngine(nn.Linear(1, 1)).step(1.0, 1)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("inner_steps", [2, 3, 7, 50])
 @pytest.mark.parametrize("outer_rate", [0.2, 0.7, 1.0, 1.3])
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.0, -1.0], ids=lambda share: f"others {share}")

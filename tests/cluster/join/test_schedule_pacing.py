@@ -56,6 +56,7 @@ def rates_at(kind: str, positions: list[int]) -> Any:
     return pytest.approx([rates[position] for position in positions])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_schedule_waits_and_skips(kind: str, is_replaced: bool) -> None:

@@ -218,7 +218,7 @@ def python(*words: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_a_torchrun_site_and_a_syncer_need_only_the_address(tmp_path: Path) -> None:
     # Its workers wait for their merges, so that a short run cannot end before its syncer begins.
     settings = planned(tmp_path, "async_diloco:inner_steps=4", "seed=7", workers=1)

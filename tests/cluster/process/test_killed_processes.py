@@ -17,6 +17,7 @@ from gossamer.membership.protocol import LEAD_ROUNDS
 from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster, Process
+from harnesses.tiers import scheduled
 
 DEADLINE_S = 60.0  # nobody is lost because the machine is busy
 ENDLESS = 100_000
@@ -73,20 +74,22 @@ def lost_exchanges(processes: Iterable[Process]) -> float:
 
 
 KILLS = [
-    ("diloco", 3, "send:outer"),
-    ("diloco", 3, "sending:outer"),
     ("diloco", 3, "received:outer"),
     ("diloco", 3, "saving"),
-    ("LocalM1M2", 4, "training"),
-    ("LocalM1M2", 4, "sending:mix1"),
     ("LocalM1M2", 4, "send:mix2"),
-    ("LocalM1M2", 4, "sending:mix2"),
-    ("LocalM1M2", 4, "received:mix2"),
-    ("LocalM1M2", 4, "saving"),
     ("GlobalM1LocalM2", 4, "sending:mix1"),
-    ("GlobalM1LocalM2", 4, "received:mix1"),
     ("gasloc", 4, "training"),
-    ("gasloc", 4, "sending:mix"),
+    *scheduled(
+        ("diloco", 3, "send:outer"),
+        ("diloco", 3, "sending:outer"),
+        ("LocalM1M2", 4, "training"),
+        ("LocalM1M2", 4, "sending:mix1"),
+        ("LocalM1M2", 4, "sending:mix2"),
+        ("LocalM1M2", 4, "received:mix2"),
+        ("LocalM1M2", 4, "saving"),
+        ("GlobalM1LocalM2", 4, "received:mix1"),
+        ("gasloc", 4, "sending:mix"),
+    ),
 ]
 
 
@@ -307,7 +310,7 @@ def test_a_worker_that_stands_still_for_longer_than_the_deadline_costs_gossip_fe
     assert lost_exchanges(others) <= 2 * (LEAD_ROUNDS + 2)
 
 
-@pytest.mark.parametrize("method", ["diloco", "LocalM1M2", "GlobalM1LocalM2"])
+@pytest.mark.parametrize("method", ["GlobalM1LocalM2", *scheduled("diloco", "LocalM1M2")])
 def test_a_worker_that_stands_still_for_a_moment_delays_the_others_and_no_more(
     cluster: Start, method: str
 ) -> None:
@@ -364,7 +367,7 @@ def test_workers_that_wait_for_the_start_join_again_where_the_coordinator_was_lo
     check_agreement(run.workers.values(), 0, 2)
 
 
-@pytest.mark.parametrize("method", ["diloco", "LocalM1M2"])
+@pytest.mark.parametrize("method", ["diloco", *scheduled("LocalM1M2")])
 def test_a_coordinator_that_has_lost_its_file_takes_over_the_run_of_those_who_train(
     cluster: Start, method: str
 ) -> None:
@@ -523,7 +526,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -
     check_agreement(run.others(2), 1, 4)
 
 
-@pytest.mark.parametrize("method", ["diloco", "LocalM1M2", "data_parallel", "gasloc"])
+@pytest.mark.parametrize("method", ["diloco", "gasloc", *scheduled("LocalM1M2", "data_parallel")])
 def test_a_run_that_was_killed_goes_on_from_checkpoints_bit_for_bit(
     cluster: Start, method: str
 ) -> None:

@@ -22,6 +22,7 @@ from gossamer.utils.checkpoint_folders import complete, read_sealed
 from harnesses.command_line import Outcome, gossamer
 from harnesses.joining import coordinator
 from harnesses.processes import Cluster
+from harnesses.tiers import scheduled
 
 __all__ = ["gossamer"]
 
@@ -47,7 +48,9 @@ def again(run: Cluster) -> list[str]:
     return finished(run)
 
 
-@pytest.mark.parametrize("method", ["diloco", "factored_gossip", "gasloc", "local_mixvr"])
+@pytest.mark.parametrize(
+    "method", ["diloco", "factored_gossip", *scheduled("gasloc", "local_mixvr")]
+)
 def test_a_rollback_without_changes_ends_with_the_same_bits(
     cluster: Callable[..., Cluster], gossamer: Command, method: str
 ) -> None:
@@ -258,6 +261,7 @@ def test_skipped_batches_are_counted_across_a_change_of_inner_steps(tmp_path: Pa
         assert back.skipped_steps == steps
 
 
+@pytest.mark.usefixtures("warm_python")
 def test_a_finished_launched_run_goes_back(tmp_path: Path, gossamer: Command) -> None:
     recipe, out = tmp_path / "recipe.toml", tmp_path / "run"
     recipe.write_text(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 import pytest
 from fsspec import AbstractFileSystem, register_implementation
 from fsspec.implementations.memory import MemoryFileSystem
-from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage import remote
@@ -27,26 +26,24 @@ from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed,
 from gossamer.utils.files import refuse_url
 from harnesses.checkpoints import save as save_rounds
 from harnesses.joining import coordinator
-from harnesses.loops import fork
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
 from harnesses.url_copies import copy_now, copy_of
 
+# Trains alone for so many rounds more.
+WORK = """
+import sys, torch, gossamer as gm
+address, url, rounds = sys.argv[1:]
+model = torch.nn.Linear(2, 1)
+with gm.join(address, method=gm.LocalSGD(inner_steps=2), model=model, folder=url) as run:
+    first = run.steps_completed
+    print(f"begins after {first} steps", flush=True)
+    while run.steps_completed < first + 2 * int(rounds):
+        run.step(1.0)
+"""
 
-def work(address: str, url: str, folder: Path, rounds: int) -> None:
-    """Train alone for so many rounds more, on a machine with a disk of its own."""
-    folder.mkdir()
-    os.chdir(folder)
-    model = nn.Linear(2, 1)
-    with gm.join(address, method=gm.LocalSGD(inner_steps=2), model=model, folder=url) as run:
-        first = run.steps_completed
-        print(f"begins after {first} steps", flush=True)
-        while run.steps_completed < first + 2 * rounds:
-            run.step(1.0)
 
-
-@pytest.mark.processes
-def test_a_new_machine_goes_on_from_the_url(tmp_path: Path) -> None:
+def test_a_new_machine_goes_on_from_the_url(tmp_path: Path, warm_python: Path) -> None:
     """The coordinator's file is lost as well. Killed in whatever it does, with its disk."""
     log = tmp_path / "log.txt"
     there, method = tmp_path / "there", gm.LocalSGD(inner_steps=2)
@@ -55,12 +52,14 @@ def test_a_new_machine_goes_on_from_the_url(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         disk = tmp_path / f"disk of the {name}"
         with coordinator(tmp_path / name, method, workers=1, rounds=10**6) as address:
-            process = fork(work, address, url, disk, rounds, log=log)
+            disk.mkdir()
+            with log.open("a") as file:
+                command = [warm_python, "-c", WORK, address, url, str(rounds)]
+                process = subprocess.Popen(command, cwd=disk, stdout=file)
             if name == "first":
                 wait_until(lambda: max(complete(there / "worker-000"), default=0) >= 3)
                 process.kill()
-            process.join()
-        shutil.rmtree(disk)
+            process.wait()
     text = log.read_text()
     first, *_, last = map(int, re.findall(r"begins after (\d+) steps", text))
     assert first == 0 and last >= 6, text

@@ -113,7 +113,6 @@ def test_a_header_of_wrong_fields_parses_or_is_refused(data: st.DataObject) -> N
     assert wire.pack_header(header) == sealed(bytes(body))
 
 
-@settings(max_examples=60)
 @given(headers, st.data())
 def test_a_spliced_header_is_refused_or_has_a_payload(header: Header, data: st.DataObject) -> None:
     """With bytes lost or added behind a valid checksum, all later fields are out of place."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.sim.compute import ComputeModel, Timing
@@ -14,6 +14,7 @@ from gossamer.sim.faults.settings import Faults, Hang
 S = 1_000_000_000
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("chips", [150e3, 600e3, 2.4e6])
 @pytest.mark.parametrize("kind", [elastic, restart])
 def test_the_process_has_the_goodput_of_its_closed_form(kind: object, chips: float) -> None:
@@ -45,7 +46,6 @@ chaoses = st.builds(
 )
 
 
-@settings(max_examples=40)
 @given(chaos=chaoses, asked=st.lists(st.integers(0, 2000), min_size=1, max_size=6))
 def test_stops_do_not_depend_on_what_was_asked_before(chaos: Chaos, asked: list[int]) -> None:
     eager = Stops(chaos, 2, seed=5, worker=1)

@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
@@ -203,7 +203,6 @@ def _ask(plan: FaultPlan, question: tuple[str, int, int, int]) -> object:
 
 
 @given(st.lists(_QUESTION, max_size=12), st.randoms(use_true_random=False))
-@settings(max_examples=50)
 def test_answers_do_not_depend_on_earlier_questions(
     questions: list[tuple[str, int, int, int]], random: Any
 ) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import gossamer.sim.network.links as network_module
@@ -276,7 +276,6 @@ def test_both_ways_to_plan_agree_whatever_the_order(
 
 
 @given(_FLOWS, _NETWORK)
-@settings(max_examples=60)
 def test_links_are_never_overloaded_and_every_byte_is_carried(
     flows: Sequence[tuple[int, int, int, int]], network: dict[str, Any]
 ) -> None:
@@ -327,7 +326,6 @@ def test_links_are_never_overloaded_and_every_byte_is_carried(
 
 
 @given(_FLOWS, _NETWORK, st.randoms(use_true_random=False))
-@settings(max_examples=60)
 def test_the_order_of_starting_within_an_instant_does_not_matter(
     flows: list[tuple[int, int, int, int]], network: dict[str, Any], random: Any
 ) -> None:
@@ -350,7 +348,6 @@ def test_the_order_of_starting_within_an_instant_does_not_matter(
     st.booleans(),
     st.booleans(),
 )
-@settings(max_examples=60)
 def test_a_snapshot_at_any_instant_continues_exactly(
     flows: list[tuple[int, int, int, int]],
     network: dict[str, Any],

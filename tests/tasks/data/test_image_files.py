@@ -52,7 +52,6 @@ def cifar_like(folder: Path, records: int = 3) -> None:
 
 
 @given(st.lists(st.integers(1, 6), min_size=1, max_size=4), st.booleans())
-@settings(max_examples=40)
 def test_an_idx_file_is_read_back(
     tmp_path_factory: pytest.TempPathFactory, shape: list[int], packed: bool
 ) -> None:

@@ -20,7 +20,6 @@ from gossamer.utils.seeding import stream
 
 
 @given(count=st.integers(1, 500), workers=st.integers(1, 20), seed=st.integers(0, 2**62))
-@settings(max_examples=60)
 def test_iid_shares_are_equal_and_hold_every_sample_once(
     count: int, workers: int, seed: int
 ) -> None:
@@ -43,7 +42,6 @@ def test_iid_shares_are_equal_and_hold_every_sample_once(
     concentration=st.sampled_from([1e-3, 0.05, 0.5, 1.0, 20.0]),
     seed=st.integers(0, 2**62),
 )
-@settings(max_examples=60)
 def test_dirichlet_shares_hold_every_sample_once(
     count: int, classes: int, workers: int, concentration: float, seed: int
 ) -> None:
