@@ -49,6 +49,7 @@ def test_each_kind_of_recipe_can_be_read_as_it_is_written(
     assert "exists already" in again.error_line
 
 
+@pytest.mark.slow
 def test_a_model_of_ones_own_learns_in_the_run_that_is_proposed(
     here: Path, gossamer: Gossamer
 ) -> None:

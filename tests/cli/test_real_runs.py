@@ -25,6 +25,7 @@ PROMISED = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("undrawn_figures")
 def test_train_sample_report_and_sensitivity_fit_together(gossamer: Gossamer, folder: Path) -> None:
     trained = gossamer(

@@ -59,6 +59,7 @@ ONLY_AVERAGING = {
 }  # fmt: skip
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("method", "hyperparameters"),
     METHODS,

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 TIERS = ("quick", "standard", "full")
-QUICK_PER_FILE = 3
+QUICK_PER_FILE = 2
 EXAMPLES = {"quick": 10, "standard": 30, "full": 100}  # of a property that names no number
 
 

@@ -66,6 +66,7 @@ def variants(draw: st.DrawFn) -> str:
     return f"{name}:{','.join(pairs)}"
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(variants() | NOISE | st.builds("{}.py:{}".format, NOISE, NOISE | st.just("A")))
 @example("diloco:inner_steps=" + "9" * 5000)
@@ -85,6 +86,7 @@ def test_a_variant_is_refused_or_can_be_stored(text: str) -> None:
     assert build_recipe(parse_toml(stored), base=Path()).method == recipe.method
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.sampled_from(KEYS) | NOISE, VALUES)
 @example("task.data", "\0")

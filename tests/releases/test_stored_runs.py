@@ -109,6 +109,7 @@ def test_a_launched_run_goes_on_from_its_rollback(tmp_path: Path) -> None:
     torch.testing.assert_close(parameters, expected("6e1ad2e7", "launch-gossip"))
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("warm_python")
 def test_site_files_start_a_run_from_its_rollback_with_its_loader(tmp_path: Path) -> None:
     sites, run = (copy("6e1ad2e7", name, tmp_path) for name in ("sites", "started"))

@@ -62,6 +62,7 @@ def scratch(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("tapes")
 
 
+@pytest.mark.slow
 @settings(max_examples=250)
 @given(st.sampled_from(TAPES), st.data())
 def test_a_tape_with_a_wrong_value_is_read_or_refused(
@@ -74,6 +75,7 @@ def test_a_tape_with_a_wrong_value_is_read_or_refused(
         read(scratch, [*tape[:index], line, *tape[index + 1 :]])
 
 
+@pytest.mark.slow
 @settings(max_examples=80)
 @given(st.sampled_from(TAPES), st.data())
 def test_a_tape_with_lost_or_foreign_bytes_is_read_or_refused(

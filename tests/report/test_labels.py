@@ -56,6 +56,7 @@ def texts_of(svg: bytes) -> str:
     return "\n".join(ElementTree.fromstring(svg).itertext())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "shown"), [(MARKUP, MARKUP), (CONTROLS, ESCAPED)], ids=["a", "b"])
 def test_a_folders_name_is_text_in_a_report(
     name: str, shown: str, gossamer: Gossamer, folder: Path, simulation: Any

@@ -17,6 +17,8 @@ from harnesses.checkpoints import save
 from harnesses.notices import Notices
 from harnesses.url_copies import copy_now, copy_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
