@@ -25,7 +25,7 @@ import pytest
 import torch
 from hypothesis import HealthCheck, settings
 
-from gossamer.notices import StderrHandler
+from gossamer.notices import StderrHandler, _current
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import tiers
 from harnesses import warm_python as warm
@@ -142,6 +142,7 @@ def _signal_handlers_are_restored() -> Iterator[None]:
 def pytest_runtest_setup() -> None:
     """Give a test that sets no seed the same weights in every run, whatever ran before it."""
     torch.default_generator.manual_seed(0)
+    _current.set(None)  # an earlier `gm.join` that was never entered would count the repeats
 
 
 def pytest_runtest_teardown() -> None:

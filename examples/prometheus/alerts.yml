@@ -64,6 +64,14 @@ groups:
           summary: "An update of {{ $labels.site }} was rejected. Check its data and hardware."
 
       # No `for`: the recent loss is already the lowest of three rounds.
+      - alert: GossamerError
+        expr: |
+          gossamer_problem_age_seconds{severity="error"} < 900
+          and on (job, instance) gossamer_run_active == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.site }} reports {{ $labels.code }}. See `gossamer status`."
+
       - alert: GossamerLossRising
         expr: |
           gossamer_loss_recent

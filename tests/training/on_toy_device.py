@@ -56,6 +56,7 @@ from gossamer.utils.seeding import torch_stream
 from gossamer.utils.streams import on_stream
 from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
+from harnesses.notices import noticed
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from toy_device import Module, Stream, ToyTensor, crossings, default_stream, unset_threads
 
@@ -385,10 +386,11 @@ def test_the_launcher_evaluates_without_a_replicas_room(
         plan = LaunchPlan(
             load_recipe(Path("cluster")), replace(job, task=task), RunFolder(tmp_path)
         )
-        said: list[str] = []
-        measurer = Measurer(plan, said.append)
+        measurer = Measurer(plan)
         measurer.workers_have_ended = True
-        measured = asyncio.run(measurer.of([vectors]))
+        with noticed() as notices:
+            measured = asyncio.run(measurer.of([vectors]))
+        said = notices.texts("evaluation_device")
         measurer.close()
         assert measured["eval_loss"] == engine.evaluate(*vectors).loss
         assert measurer.engine.device.type == device
@@ -416,7 +418,7 @@ def test_the_launcher_leaves_the_device_to_the_workers(
     _, (replica,) = job.on_host().build_engine().new_replicas(1)
     plan = LaunchPlan(load_recipe(Path("cluster")), job, RunFolder(tmp_path))
     at_start: list[object] = []
-    with closing(Measurer(plan, print)) as measurer:
+    with closing(Measurer(plan)) as measurer:
         asyncio.run(measurer.of_start(lambda: at_start.append(evaluated[0][1]())))
         for free_bytes, have_ended in ((30_000, False), (50_000, True)):
             monkeypatch.setattr(Module, "free_bytes", free_bytes)

@@ -26,6 +26,7 @@ from gossamer.commands.options import (
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.experiments.pool import usable_cores
+from gossamer.notices import notify
 from gossamer.utils.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -217,14 +218,16 @@ def _reopened(path: Path) -> Comparison:
 
     comparison = Comparison.reopen(path)
     if older := comparison.runs_of_older_code():
-        print_note(
+        notify(
+            "code_changed",
             f"your own code has changed since these runs began: {', '.join(map(str, older))}; "
-            f"to run them again with the new code, remove their folders first"
+            f"to run them again with the new code, remove their folders first",
         )
     if failed := [run.path for run in comparison.runs() if run.has_failed]:
-        print_note(
+        notify(
+            "runs_not_repeated",
             f"not run again, as they would fail again: {', '.join(map(str, failed))}; if you "
-            f"have fixed the cause, remove their folders first"
+            f"have fixed the cause, remove their folders first",
         )
     return comparison
 
@@ -232,9 +235,11 @@ def _reopened(path: Path) -> Comparison:
 def _tell_of_measurements(base: Recipe) -> None:
     every, rounds = base.measure.every, base.train.rounds
     if every != 1 and rounds < 10 * (every or rounds):
-        print_note(
+        notify(
+            "few_evaluations",
             f"measure.every = {every} gives few evaluations in {rounds} rounds, so the time to the "
-            f"loss of one worker alone is rough; add --set measure.every=1"
+            f"loss of one worker alone is rough; add --set measure.every=1",
+            severity="info",
         )
 
 

@@ -20,11 +20,12 @@ from gossamer.commands.options import (
 )
 from gossamer.commands.processes import MetricsOption, require_cluster_extra
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.run_files import WORKER_GLOB
-from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.shell import gossamer_command
 from gossamer.utils.units import format_bytes, format_workers
 
 if TYPE_CHECKING:
@@ -227,12 +228,16 @@ def _launch_recipe(
     from gossamer.report.tables import comparison_table, stdout_console
 
     if (note := unplayed(plan.recipe)) is not None:
-        print_note(note)
+        notify("setting_unused", note, severity="info")
     if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
-        print_note("this run ignores cluster.listen: on Ray each process takes a free port")
+        notify(
+            "setting_unused",
+            "this run ignores cluster.listen: on Ray each process takes a free port",
+            severity="info",
+        )
     summary = _run(plan, on, gpus, metrics)
     if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity()):
-        print_note(f"warning: {warning}")
+        notify("overshoot", f"{warning}")
     row = row_of(plan.folder)
     if json:
         print_json(summary)
@@ -312,9 +317,11 @@ def _as_launched(recipe: Recipe) -> Recipe:
     saved = recipe.run.checkpoint_every
     every = math.gcd(1 if saved is None else saved, recipe.measure.every)
     if saved not in (None, every):
-        print_note(
+        notify(
+            "setting_replaced",
             f"run.checkpoint_every is {every} in place of {saved}: evaluations read checkpoints, "
-            f"and measure.every is {recipe.measure.every}"
+            f"and measure.every is {recipe.measure.every}",
+            severity="info",
         )
     run = recipe.run.model_copy(update={"threads": threads, "checkpoint_every": every})
     return recipe.model_copy(update={"run": run})

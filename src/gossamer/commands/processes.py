@@ -28,6 +28,7 @@ from gossamer.commands.options import (
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.notices import notify
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.debug_log import PrintableFormatter
@@ -271,7 +272,7 @@ def _coordinated(
     )
     restarts = None if is_supervised() else unlaunched(loaded)
     for note in filter(None, (unmeasured(loaded), restarts, unplayed(loaded))):
-        print_note(note)
+        notify("setting_unused", note, severity="info")
     return loaded, job_of(loaded).configuration
 
 
@@ -455,7 +456,7 @@ def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
 
     recipe = load_cluster_recipe(path, changes, partial(configurations_in, out))
     for note in filter(None, (of_the_coordinator(changes), unplayed(recipe))):
-        print_note(note)
+        notify("setting_unused", note, severity="info")
     if recipe.run.threads is not None:
         torch.set_num_threads(recipe.run.threads)
     return recipe

@@ -14,6 +14,7 @@ from gossamer.commands import plan_bandwidth, plan_goodput
 from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import print_findings, usable_cores
+from gossamer.notices import notify
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ def _compute(tables: Iterable[PublishedTable], order: Order, *, announce: bool) 
     stored = "; stored runs are not repeated" if order.results.path.exists() else ""
     for table in tables:
         if given and not isinstance(table.make, Contest | Races | Disagreement):
-            print_note(f"warning: {table.name} has no recipe, so it ignores {given}")
+            notify("setting_unused", f"{table.name} has no recipe, so it ignores {given}")
         if announce:
             print_note(f"{table.name}: takes {table.duration}{stored}")
         found += table.make(order)
@@ -143,12 +144,12 @@ def _device_notifier() -> Callable[[Recipe], None]:
 
     printed: set[str] = set()
 
-    def notify(recipe: Recipe) -> None:
+    def print_device(recipe: Recipe) -> None:
         if (note := device_note(recipe)) is not None and note not in printed:
             printed.add(note)
             print_note(note)
 
-    return notify
+    return print_device
 
 
 def _planned_tables() -> dict[str, PublishedTable]:

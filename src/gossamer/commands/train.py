@@ -17,8 +17,9 @@ from gossamer.commands.options import (
     print_json,
 )
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 from gossamer.utils.run_files import round_of
-from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.shell import gossamer_command
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
@@ -84,8 +85,9 @@ def train(
         if (newest := folder.latest_checkpoint()) is not None:
             check_end(asked, round_of(newest))
         if folder.has_other_code(asked):
-            print_note(
-                "your own code has changed since the run began; it continues with the new code"
+            notify(
+                "code_changed",
+                "your own code has changed since the run began; it continues with the new code",
             )
         prepared = prepare(asked)
         if asked.run.numerics == "real":  # refused while the folder is still as it was

@@ -26,6 +26,7 @@ from rich.console import Console
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.experiments.single import device_note, run_simulation
+from gossamer.notices import notify
 from gossamer.plan.model import planned_model
 from gossamer.recipe.loading import Recipe, build_recipe, dump_recipe
 from gossamer.recipe.validation import Prepared, prepare
@@ -36,7 +37,6 @@ from gossamer.sim.listener import StopFlag
 from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.training.layout import ParameterLayout
 from gossamer.utils.checkpoint_folders import written_atomically
-from gossamer.utils.shell import print_note
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 Where = Literal["local", "ray"]
@@ -97,7 +97,7 @@ class Runner:
                     if not comparison.has_results:
                         raise
                     refusal = refusal or error
-                    display.say(f"{entry.name} was refused: {error}")
+                    notify("run_refused", f"{entry.name} was refused: {error}")
         return refusal
 
     def _in_processes(self, comparison: Comparison, left: list[ComparedRun]) -> ConfigError | None:
@@ -136,7 +136,7 @@ class Runner:
                         error = future.exception()
                         if isinstance(error, ConfigError) and comparison.has_results:
                             refusal = refusal or error
-                            display.say(f"{entry.name} was refused: {error}")
+                            notify("run_refused", f"{entry.name} was refused: {error}")
                         elif error is not None:
                             failure = failure or error
                         elif future.result():
@@ -192,13 +192,17 @@ class Runner:
                         ) from None
                     if note not in printed:
                         printed.add(note)
-                        print_note(note)
+                        notify("device", note, severity="info")
                     _write_files(comparison.folder_of(entry), files)
                     for event in comparison.folder_of(entry).events("warning"):
                         if event.get("is_advice"):  # the nodes print nothing
-                            print_note(f"warning: {event['message']}")
+                            notify("advice", f"{event['message']}")
                     num_done += 1
-                    print_note(_result_line(comparison, entry, num_done, len(left)))
+                    notify(
+                        "run_finished",
+                        _result_line(comparison, entry, num_done, len(left)),
+                        severity="info",
+                    )
         self._raise_if_stopped(comparison)
 
     def _raise_if_stopped(self, comparison: Comparison) -> None:
@@ -228,6 +232,9 @@ class ProgressReader:
         for reader in self._readers:
             while reader.poll():
                 message_fields = json.loads(reader.recv_bytes())
+                if "code" in message_fields:
+                    display.notify(**message_fields)
+                    continue
                 if (message := message_fields.get("message")) is not None:
                     display.say_once(message)
                     continue
@@ -258,6 +265,9 @@ class Relay(Display):
 
     def say(self, message: str) -> None:
         self._send(message=message[:_MESSAGE_MAX])
+
+    def notify(self, code: str, text: str) -> None:
+        self._send(code=code, text=text[:_MESSAGE_MAX])
 
     def _send(self, **message_fields: Any) -> None:
         # Nobody reads any more where another run's error ends the command: this one must not wait.

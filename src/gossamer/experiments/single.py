@@ -15,6 +15,7 @@ import torch
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.methods.base import training_of
+from gossamer.notices import notify
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.runtime_support import unsimulated
 from gossamer.recipe.validation import Prepared
@@ -26,7 +27,7 @@ from gossamer.sim.run_state import count_peers
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
-from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.shell import gossamer_command
 from gossamer.utils.signals import handling_signals
 
 
@@ -41,7 +42,7 @@ def check_simulated(recipe: Recipe, instead: str) -> None:
             f"--set run.world=sim"
         )
     if (note := unsimulated(recipe)) is not None:
-        print_note(note)
+        notify("setting_unused", note, severity="info")
 
 
 def run_simulation(

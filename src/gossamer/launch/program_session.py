@@ -23,6 +23,7 @@ from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import Session, follow
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
+from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
@@ -305,7 +306,10 @@ class ProgramSession(Session):
         except OSError as error:
             if not self._cannot_write:
                 self._cannot_write = True
-                self._view.say(f"cannot write {METRICS}: {error}; the run continues without it")
+                notify(
+                    "journal_failed",
+                    f"cannot write {METRICS}: {error}; the run continues without it",
+                )
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._restarts_exhausted |= kind == "given_up"
@@ -343,7 +347,11 @@ class ProgramSession(Session):
             self._ended_s = math.inf
             self._supervisor.end(late, at_once=True)
             if names := ", ".join(str(w) for w in self._supervisor.alive if w in self._finished):
-                self._view.say(f"the run is over; waiting for the program of worker {names} to end")
+                notify(
+                    "waits_for_program",
+                    f"the run is over; waiting for the program of worker {names} to end",
+                    severity="info",
+                )
 
     def _read_status(self) -> None:
         """Turn the coordinator's status into events, as a program's journal may be elsewhere."""
@@ -369,7 +377,7 @@ class ProgramSession(Session):
         try:
             journals = journals_in(self._plan.folder, thinning_reader([self._plan.folder]))
         except (OSError, CheckpointError) as error:
-            self._view.say(f"the summary has only the coordinator's figures: {error}")
+            notify("summary_incomplete", f"the summary has only the coordinator's figures: {error}")
             journals = []
         own = [j for j in journals if j.start.get("run_id") == self._coordinator.membership.run_id]
         if any(journal.role != "syncer" for journal in own):
@@ -390,9 +398,10 @@ class ProgramSession(Session):
             raise RunFailed(reason)
         figures = self._folded()
         if missing := ", ".join(map(str, figures["missing"])):
-            self._view.say(
+            notify(
+                "summary_incomplete",
                 f"the summary lacks samples and times of worker {missing}: "
-                f"no complete journal in {self._plan.folder}"
+                f"no complete journal in {self._plan.folder}",
             )
         rows = _workers(status)
         of_table = ("label", "rounds_done", "last_train_loss")

@@ -24,6 +24,7 @@ from gossamer.launch.session import Session
 from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
 from gossamer.membership.lineage import restrict, series_of
 from gossamer.membership.protocol import Role
+from gossamer.notices import notify
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.progress import evaluation_lines
@@ -84,7 +85,7 @@ class RecipeSession(Session):
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=plan.earlier
         )
         self._num_rounds = recipe.train.rounds
-        self._measurer = Measurer(plan, view.say)
+        self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
         self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
@@ -152,7 +153,10 @@ class RecipeSession(Session):
         try:
             self._coordinator.note_measurement(event)
         except CheckpointError as error:  # which must not cost the run its model
-            self._view.say(f"the history lacks the evaluation of round {event['round']}: {error}")
+            notify(
+                "history_gap",
+                f"the history lacks the evaluation of round {event['round']}: {error}",
+            )
         for line in evaluation_lines(event):
             self._view.say(line)
 
@@ -173,7 +177,7 @@ class RecipeSession(Session):
         if not selection.is_final or selection.rounds != self._num_rounds:
             raise RunFailed(f"the newest model in {folder} is that of {selection.used_line()}")
         for line in selection.left_out_lines():
-            self._view.say(f"in the final model, {line}")
+            notify("worker_left_out", f"in the final model, {line}")
         return [read_vectors(path) for path in selection.paths.values()]
 
     async def _finish(self) -> dict[str, Any]:
@@ -228,16 +232,12 @@ class Measurer:
     It builds a model without gradient or optimizer state. That is on the recipe's device, if this
     machine has it and the workers leave room there, and otherwise on the CPU. Until the workers
     have ended it frees the device after each evaluation, as one that starts would need the memory.
-
-    Args:
-        say: shows a line.
     """
 
-    def __init__(self, plan: LaunchPlan, say: Callable[[str], None]) -> None:
+    def __init__(self, plan: LaunchPlan) -> None:
         self._plan = plan
         self._folder = plan.folder.path
         self._job = plan.job
-        self._say = say
         self._thread = device_thread(torch.device("cpu"), "measuring")
         self._engine: Engine | None = None
         self.workers_have_ended = False
@@ -272,12 +272,16 @@ class Measurer:
                     self._engine = None
                     _check_room(self._job, device)
                     if note is not None:
-                        self._say(note)
+                        notify("evaluation_device", note, severity="info")
                     self._engine = self._job.build_evaluator()
                 result = work(self._engine)
         except (ConfigError, torch.OutOfMemoryError) as error:
             if self._failed_when is None:
-                self._say(f"the model is evaluated on the CPU: {str(error).partition('. ')[0]}")
+                notify(
+                    "evaluation_device",
+                    f"the model is evaluated on the CPU: {str(error).partition('. ')[0]}",
+                    severity="info",
+                )
             self._failed_when = is_alone
         if result is None or not is_alone:
             self._engine = None

@@ -25,6 +25,7 @@ from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import DEATH_LINES, Supervisor
 from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
+from gossamer.notices import notify
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -121,7 +122,7 @@ class Session(ABC):
         try:
             address = reachable(await self._coordinator.start())
             if self._settings.note:
-                self._view.say(self._settings.note)
+                notify("auto_outer", self._settings.note, severity="info")
             self._supervisor = Supervisor(
                 self._resources.starter(lambda peer_id: self._program(peer_id, address), address),
                 range(self._settings.workers + self._settings.syncers),
@@ -166,11 +167,11 @@ class Session(ABC):
             if failed.done():
                 failed.result()
             if self._stop.is_set():
-                self._view.say(self.stopping)
+                notify("stopping", self.stopping, severity="info")
                 late = await self._supervisor.stop(STOP_GRACE_S, self._is_saving)
                 if late:
                     names = ", ".join(self._name(peer_id) for peer_id in late)
-                    self._view.say(f"{self.too_late}: {names}")
+                    notify("process_killed", f"{self.too_late}: {names}")
             await running
         finally:
             stopping.cancel()
@@ -196,7 +197,10 @@ class Session(ABC):
             is_evicted = member.phase == "lost" and member.cause in ("hang", "silent")
             if is_evicted or peer_id in membership.overdue:
                 self._killed.add(peer_id)
-                self._view.say(f"{self._name(peer_id)} is killed, as it hangs and the run is over")
+                notify(
+                    "process_killed",
+                    f"{self._name(peer_id)} is killed, as it hangs and the run is over",
+                )
                 self._supervisor.end([peer_id], at_once=True)
 
     def _missing_process(self) -> str:

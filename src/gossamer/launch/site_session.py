@@ -26,9 +26,9 @@ from gossamer.launch.site_file import explaining_refusal, read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
 from gossamer.launch.supervisor import DEATH_LINES, Child, EventSink, Supervisor, describe_exit
 from gossamer.membership.protocol import Status
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import FolderLock
 from gossamer.utils.files import write_atomically
-from gossamer.utils.shell import print_note
 from gossamer.utils.signals import signals_call
 
 MAIN = 0
@@ -114,7 +114,11 @@ class SiteSession:
         """Return the main process's outcome, "finished" or "late"; raises as `start_site` does."""
         if earlier := await self._earlier_end():
             return earlier
-        print_note(f"starting {', '.join(self._names)}; files: {self._site.folder}")
+        notify(
+            "site_starts",
+            f"starting {', '.join(self._names)}; files: {self._site.folder}",
+            severity="info",
+        )
         self._running = asyncio.create_task(self._supervisor.run())
         tasks = [self._running, asyncio.create_task(self._pass_revocations_on())]
         try:
@@ -138,14 +142,19 @@ class SiteSession:
         earlier = None if self._is_coordinator else self._outcome_of(MAIN)
         if earlier is None or earlier.ending in ("stopped", "refused"):
             return None
-        print_note(f"the run has ended before; asking its coordinator for up to {ASK_S:g} s")
+        notify(
+            "waits_for_coordinator",
+            f"the run has ended before; asking its coordinator for up to {ASK_S:g} s",
+            severity="info",
+        )
         if continues := await self._continues():
             return None
         if continues is None:
-            print_note(
-                f"warning: this run's coordinator does not answer at {self._site.coordinator}, so "
+            notify(
+                "coordinator_away",
+                f"this run's coordinator does not answer at {self._site.coordinator}, so "
                 f"this site could not check for a rollback or added rounds, and trains nothing. "
-                f"After either its model is outdated: start the coordinator, then this site again"
+                f"After either its model is outdated: start the coordinator, then this site again",
             )
         if earlier.ending == "spoilt":
             raise RunFailed(f"{_SPOILT}: {earlier.message}")
@@ -159,7 +168,11 @@ class SiteSession:
         if self._outcome is not None and supervisor.alive:
             is_needed = self._outcome.ending in ("finished", "spoilt")
             if is_needed and not self._is_coordinator:
-                print_note("this site's worker has finished; its syncer ends with the run")
+                notify(
+                    "waits_for_syncer",
+                    "this site's worker has finished; its syncer ends with the run",
+                    severity="info",
+                )
             timeout_s = math.inf if is_needed else LINGER_S
             await self._until(lambda: self._is_interrupted or not supervisor.alive, timeout_s)
         syncers = set(supervisor.workers) - {MAIN}
@@ -173,7 +186,10 @@ class SiteSession:
         grace_s = math.inf if self._is_interrupted else GRACE_S
         await self._until(lambda: group.isdisjoint(supervisor.alive), grace_s)
         for late in group.intersection(supervisor.alive):
-            print_note(f"{self._names[late]} is killed, as it has not ended in {GRACE_S:g} s")
+            notify(
+                "process_killed",
+                f"{self._names[late]} is killed, as it has not ended in {GRACE_S:g} s",
+            )
             supervisor.end([late], at_once=True)
 
     async def _until(self, is_so: Callable[[], object], timeout_s: float = math.inf) -> None:
@@ -187,7 +203,11 @@ class SiteSession:
             self._is_interrupted = True
             self._supervisor.stop_restarting()
             again = " (again: at once)" if os.isatty(0) else ""
-            _say(f"stopping; waiting for the processes to save and end{again}")
+            notify(
+                "stopping",
+                f"stopping; waiting for the processes to save and end{again}",
+                severity="info",
+            )
 
     # -------------------------------------------------------------------------------- the processes
 
@@ -259,7 +279,7 @@ class SiteSession:
             else:
                 self._show(number, fields["line"])
         elif kind == "died":
-            _say(f"{name} {DEATH_LINES[kind].format(**fields)}")
+            notify("process_died", f"{name} {DEATH_LINES[kind].format(**fields)}")
         elif kind == "given_up" and self._failure is None:
             line = DEATH_LINES[kind].format(**fields)
             log = self._programs[number].log
@@ -309,9 +329,7 @@ class SiteSession:
             except (ConfigError, OSError) as error:  # perhaps only while it is being copied
                 if str(error) != trouble:
                     trouble = str(error)
-                    _say(f"warning: the run continues, but sees no new revocation: {error}")
-
-
-def _say(line: str) -> None:
-    with suppress(BrokenPipeError):
-        print_note(line)
+                    notify(
+                        "revocations_unreadable",
+                        f"the run continues, but sees no new revocation: {error}",
+                    )

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
-from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.cluster.coordinator.client import Client
@@ -74,7 +74,7 @@ def read_runs(
             except CheckpointError as error:
                 if path not in folders:
                     raise
-                print_note(f"no history: {error}")
+                notify("history_unreadable", f"no history: {error}")
                 continue
             if history is not None:
                 histories.append(history)

@@ -120,7 +120,7 @@ class RunHistory:
             [event for event in self.series.get((kind, None), ()) if not event["is_abandoned"]]
             for kind in ("round", "measure")
         )
-        events = [*rounds, *measures, *self.of("lost", "joined", "entry", "warning")]
+        events = [*rounds, *measures, *self.of("lost", "joined", "entry")]
         if not self.is_thinned:  # a timeline needs every round
             events += [{**event, "kind": "activity"} for event in sites]
         timed = [

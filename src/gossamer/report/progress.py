@@ -22,6 +22,7 @@ from rich.progress import (
 )
 from rich.table import Column
 
+from gossamer.notices import notify
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_duration
@@ -92,6 +93,10 @@ class Display:
         console = self._bars.console if self._bars is not None else self.console
         console.print(message, markup=False, highlight=False, soft_wrap=True)
 
+    def notify(self, code: str, text: str) -> None:
+        """Pass a simulated run's warning on to the user."""
+        notify(code, text)
+
     def say_once(self, message: str | None) -> None:
         """Print a message that several runs may have in common."""
         if message is not None and message not in self._said:
@@ -157,7 +162,7 @@ class RunProgress:
             self._display.say(str(fields["message"]))
         elif kind == "warning" and (self._warnings < WARNINGS_SHOWN or fields.get("is_advice")):
             self._warnings += 1
-            self._display.say(f"warning: {fields['message']}")
+            self._display.notify(fields.get("code", "other"), fields["message"])
         if kind == "measure":
             for line in evaluation_lines(fields):
                 self._display.say(line)

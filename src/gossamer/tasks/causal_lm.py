@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.migrations.tasks import tell_of_all_files, tell_of_revision
+from gossamer.notices import notify
 from gossamer.tasks.data.answers import ExampleEncoder
 from gossamer.tasks.data.chat import ChatTemplate, template_files
 from gossamer.tasks.data.corpus import Corpus, HubTexts, TextFiles
@@ -51,7 +52,6 @@ from gossamer.tasks.text import shipped_text
 from gossamer.training.generate import Writer
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Task
-from gossamer.utils.shell import print_note
 from gossamer.utils.text_files import find_file
 
 SHIPPED = "shakespeare"
@@ -231,7 +231,7 @@ class CausalLMTask(SequenceTask):
         data = self.read(), open_answers(self.tokens), open_ends(self.tokens)
         examples = Examples(*data, self.eval_sequences, self.sequence_length)
         for warning in examples.warnings:
-            print_note(f"warning: {warning}")
+            notify("examples", f"{warning}")
         return examples
 
     @cached_property
@@ -275,7 +275,11 @@ class CausalLMTask(SequenceTask):
             source = SHIPPED if self._data == SHIPPED else self._local.describe()
         noun = "text" if self._corpus.kind is str else self._corpus.kind.__name__.lower()
         amount = describe_tokens(self.tokens, tokens, self.decoder.tokenizer, noun)
-        print_note("; ".join([f"data: {amount} from {source}", *notes_on(self.tokens)]))
+        notify(
+            "data",
+            "; ".join([f"data: {amount} from {source}", *notes_on(self.tokens)]),
+            severity="info",
+        )
         return tokens
 
     @cached_property

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.notices import notify
 from gossamer.tasks.data.documents import DEFAULT_COLUMN
 from gossamer.tasks.data.formats import Format, format_of
 from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.tasks.data.streams import open_text, with_newlines
 from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.generate import Writer
-from gossamer.utils.shell import print_note
 from gossamer.utils.text_files import decode
 
 _CHECKED_BYTES = 1 << 20  # enough to tell a text from other files
@@ -72,12 +72,15 @@ class TextTask(SequenceTask):
         status = self.path.stat()
         content = _read(self.path, status.st_mtime_ns, status.st_size)
         if self.path != shipped_text():
-            print_note(f"data: 1 text, {len(content):,} bytes from {self.path}")
+            notify(
+                "data", f"data: 1 text, {len(content):,} bytes from {self.path}", severity="info"
+            )
             if (kind := format_of(self.path, DEFAULT_COLUMN)) is not Format.TEXT:
-                print_note(
-                    f'warning: {self.path.name} is a table ({kind.value}), and the task "text" '
+                notify(
+                    "table_read_as_text",
+                    f'{self.path.name} is a table ({kind.value}), and the task "text" '
                     f'trains on its raw bytes, with names and quotes; task.name = "causal_lm" '
-                    f"reads the texts in a column"
+                    f"reads the texts in a column",
                 )
         return content
 

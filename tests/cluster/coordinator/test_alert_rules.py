@@ -25,6 +25,7 @@ def case(alert: str | None, minute: int, **series: object) -> dict[str, Any]:
     given = []
     for name, values in {"run_active": 1, **series}.items():
         own = ',site="worker-1"' if name.startswith(("site_", "certificate_")) else ""
+        own += ',severity="error"' * name.startswith("problem_")
         metric = name if name == "up" else f"gossamer_{name}"
         text = values if isinstance(values, str) else f"{values:f}+0x{minute}"
         given.append({"series": f'{metric}{{job="j",instance="i"{own}}}', "values": text})
@@ -59,6 +60,7 @@ def test_each_alert_fires_for_its_fault_unless_the_run_has_ended(tmp_path: Path)
         ("NoUpload", 71, 74, {"site_upload_age_seconds": clock, **pace}),
         ("SiteLost", 2, 7, {"site_lost": "0 1 1 0 1+0x9"}),
         ("UpdateRejected", 16, 1, {"site_rejection_age_seconds": clock}),
+        ("Error", 16, 1, {"problem_age_seconds": clock}),
         ("LowGoodput", 300, 440, {"useful_seconds": "0+57x300 17100+6x300", **times}),
         ("CertificateExpiring", 1, 3, {"certificate_expiry_timestamp_seconds": 14 * 86400 + 120}),
     ]

@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import random
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import accumulate
 from typing import Any, TypeVar
 
 import grpc
@@ -109,7 +111,6 @@ from gossamer.runtime.guard.alarms import GUARD_EVENTS
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
-PROBLEMS_SHOWN = 100  # in the status, which has to fit into a message
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
 _log = logging.getLogger(__name__)
@@ -118,11 +119,13 @@ M = TypeVar("M", bound=Message)
 Listener = Callable[[str, dict[str, Any]], None]
 
 
-def _aged(rows: Iterable[Mapping[str, Any]]) -> tuple[Event, ...]:
-    """Return rows of the history as events of the status."""
+def _aged(rows: Sequence[Mapping[str, Any]]) -> tuple[Event, ...]:
+    """Return the newest rows of the history that the status has room for, as its events."""
+    sizes = accumulate(len(json.dumps(row)) for row in reversed(rows))
+    num_left_out = sum(size > MAX_MESSAGE_BYTES // 8 for size in sizes)
     return tuple(
         Event(age_s=max(0.0, time.time() - row.pop("at_s")), kind=row.pop("kind"), fields=row)
-        for row in map(dict, rows)
+        for row in map(dict, rows[num_left_out:])
     )
 
 
@@ -367,7 +370,7 @@ class Coordinator:
         held_out = self.history.latest_held_out()
         return {
             "incidents": _aged(self.history.incidents()[-KEPT_EVENTS:]),
-            "problems": _aged(self.history.problems()[-PROBLEMS_SHOWN:]),
+            "problems": _aged(self.history.problems()),
             "held_out": held_out and HeldOutLoss(**held_out),
         }
 

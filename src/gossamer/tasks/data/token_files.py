@@ -31,6 +31,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
 from gossamer.tasks.data.answers import Encoded, ExampleEncoder
 from gossamer.tasks.data.corpus import Corpus, Piece, TextFiles
 from gossamer.tasks.data.documents import for_other_training, shown
@@ -259,6 +260,10 @@ def _locked(folder: Path) -> Iterator[None]:
         try:
             lock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            Console(stderr=True).print("another process tokenizes the same texts; waiting for it")
+            notify(
+                "waits_for_tokens",
+                "another process tokenizes the same texts; waiting for it",
+                severity="info",
+            )
             lock(file.fileno(), fcntl.LOCK_EX)
         yield

@@ -13,10 +13,10 @@ from pydantic import Field, field_validator
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.notices import notify
 from gossamer.settings import Settings
 from gossamer.tasks.data.tokenizer import library
 from gossamer.tasks.models.decoders import CONFIG, Decoder, Pretrained
-from gossamer.utils.shell import print_note
 from gossamer.utils.text_files import read_json_table
 
 ADAPTER_CONFIG = "adapter_config.json"
@@ -141,11 +141,13 @@ class Adapted(Decoder):
         model.save_pretrained(str(folder), state_dict=dict(state), save_embedding_layers=False)
         self._base.copy_generation_settings(folder)
         if (added := self._complete(folder)) and state:
-            print_note(
+            notify(
+                "end_token_missing",
                 f"the base model's eos_token_id lacks {added}, where answers or texts end, and "
                 f"peft reads only that. So that it stops, pass generation_config="
                 f"GenerationConfig.from_pretrained(ADAPTER_FOLDER) to generate(), or assign that "
-                f"to the merged model"
+                f"to the merged model",
+                severity="info",
             )
 
     def read(self, folder: Path) -> nn.Module:

@@ -1,0 +1,66 @@
+"""Notices within a process: printing, repeats and limits."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, Notice, notify
+from harnesses.notices import Notices
+
+
+@pytest.mark.parametrize(
+    ("level", "printed"),
+    [
+        (None, "waiting\nerror: 5% \\x1b[2J\n"),
+        ("WARNING", "waiting\n5% \\x1b[2J\n"),
+        ("ERROR", "5% \\x1b[2J\n"),
+    ],
+)
+def test_a_notice_is_printed_once_with_or_without_a_handler(
+    level: str | None, printed: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
+) -> None:
+    logger = logging.RootLogger(level or "WARNING")  # without pytest's handlers
+    monkeypatch.setattr("gossamer.notices._log", logger)
+    if level:
+        logger.addHandler(logging.StreamHandler(sys.stderr))
+    notify("wait", "waiting", severity="info")
+    notify("loss", "5% \x1b[2J", severity="error")
+    assert capsys.readouterr().err == printed
+
+
+def test_a_flood_is_counted_and_a_lasting_problem_is_shown_again(
+    notices: Notices, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    channel, received = Channel(), list[Notice]()
+    with channel.entered(), channel.connected(received.append):
+        for index in range(500):
+            notify("same", "text")
+            notify("varied", f"text {index}")
+        channel.flush()
+        assert notices.codes == ["same"] + ["varied"] * TEXTS_SHOWN
+        assert sum(notice.repeats or 1 for notice in received) == 1000
+        monkeypatch.setattr("gossamer.notices.QUIET_S", 0.0)
+        notify("same", "text")
+    assert notices.texts("same") == ["text"] * 2
+
+
+def test_a_commands_newest_notices_wait_for_its_worker() -> None:
+    received: list[Notice] = []
+    with Channel().entered():
+        for index in range(NOTICES_KEPT + 5):
+            notify("early", str(index), severity="info")
+        with Channel(inherits=True).connected(received.append):
+            assert [int(notice.text) for notice in received] == list(range(5, NOTICES_KEPT + 5))
+
+
+def test_a_foreign_thread_speaks_for_the_only_worker_and_not_for_one_of_two() -> None:
+    received: list[Notice] = []
+    with ThreadPoolExecutor(1) as thread, Channel().connected(received.append):
+        thread.submit(notify, "alone", "").result()
+        with Channel().connected(received.append):
+            thread.submit(notify, "unclear", "").result()
+    assert [notice.code for notice in received] == ["alone"]
