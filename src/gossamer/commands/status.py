@@ -88,7 +88,7 @@ def status(
     for platform, peers in answer["platforms"].items():
         line = printable(f"{', '.join(map(name, peers))}: {platform}")
         console.print(line, markup=False, highlight=False, soft_wrap=True)
-    recent = [event["fields"].get("message") for event in answer["problems"]]
+    recent = [event["fields"].get("message") for event in newest_events(answer)]
     for line in (line for line in answer["advice"] if line not in recent):
         console.print(f"warning: {line}", markup=False, highlight=False, soft_wrap=True)
     for event in newest_events(answer):

@@ -185,6 +185,8 @@ def newest_events(status: Status) -> list[Mapping[str, Any]]:
     ]
     # A measurement of every round would crowd out the rest.
     outdated = [event for event in status["events"] if event["kind"] == "disagreement"][:-1]
+    counted = {problem["fields"]["message"] for problem in status["problems"]}
+    outdated += [event for event in status["events"] if event["fields"].get("message") in counted]
     recent = [event for event in status["events"] if event not in outdated]
     return sorted([*earlier, *recent, *status["problems"]], key=lambda event: -event["age_s"])
 

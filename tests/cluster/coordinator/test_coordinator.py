@@ -472,8 +472,9 @@ def test_a_worker_warns_of_broken_links_to_those_who_take_part_alone() -> None:
     process._transport = SimpleNamespace(unreached=(1, 2))  # type: ignore[assignment]
     answer = SimpleNamespace(expiry="")
     process._client = SimpleNamespace(connected=False, answer=answer)  # type: ignore[assignment]
-    process._warn_of_cut_off()
-    process._warn_of_cut_off()
+    with process.notices.entered():
+        process._warn_of_cut_off()
+        process._warn_of_cut_off()
     (message,) = told
     assert " cannot reach worker 2: " in message
     assert message.endswith("if the run has ended, stop it")
@@ -487,7 +488,8 @@ def test_a_joiner_that_begins_with_its_donors_outer_gradient_is_no_cause_for_a_w
     process = WorkerProcess(job, ProcessLink("127.0.0.1:9"), events=lambda k, _: told.append(k))
     for count, warnings in ((1, 0), (1, 0), (2, 0), (3, 1), (4, 1)):  # at each boundary
         process.progress.records[EQUAL_WORK] = (count, float(count))
-        process._warn_of_equal_work()
+        with process.notices.entered():
+            process._warn_of_equal_work()
         assert len(told) == warnings
 
 

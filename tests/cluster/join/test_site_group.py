@@ -43,7 +43,7 @@ def test_a_long_wait_names_it_too(
             logged.set()
 
     monkeypatch.setattr(process_group, "CONNECTED_S", 0.0)
-    monkeypatch.setattr(process_group._log, "handlers", [caplog.handler, Noting()])
+    monkeypatch.setattr("gossamer.notices._log.handlers", [caplog.handler, Noting()])
     monkeypatch.setattr(dist, "new_group", lambda *_, **__: logged.wait(60))
     GroupSite(group)
     assert "set GLOO_SOCKET_IFNAME" in caplog.text

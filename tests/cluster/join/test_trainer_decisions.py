@@ -112,6 +112,7 @@ def test_hugging_face(notices: Notices, tmp_path: Path) -> None:
     assert any("load_best_model_at_end" in text for text in notices.texts("own_best_model"))
 
 
+@pytest.mark.filterwarnings("ignore")  # Lightning's advice
 def test_lightning(notices: Notices, tmp_path: Path) -> None:
     def fit(run: Run, model: Model) -> None:
         callbacks: Any = [
@@ -130,5 +131,5 @@ def test_lightning(notices: Notices, tmp_path: Path) -> None:
         (3, False, 12),
     ]
     assert found[0]["loss_sum"] / 12 == pytest.approx(DATA.square().mean().item())
-    for name in ("ReduceLROnPlateau", "monitor='val_loss'"):
-        assert any(name in text for text in notices.texts("own_best_model"))
+    assert "ReduceLROnPlateau" in notices.texts("schedule_by_metric")[0]
+    assert "monitor='val_loss'" in notices.texts("own_best_model")[0]

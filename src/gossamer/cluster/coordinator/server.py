@@ -477,8 +477,11 @@ class Coordinator:
 
     def _store_notice(self, notice: Notice) -> None:
         if not self._is_closed:
+            kind, fields = notice.shortened().event()
+            if kind == "warning" and not notice.repeats:
+                self._newest_events.append((self._clock.now(), kind, fields))
             try:
-                self.history.add(*notice.shortened().event(), self.membership.generation)
+                self.history.add(kind, fields, self.membership.generation)
             except CheckpointError as error:
                 self._fail(error)
 
