@@ -251,6 +251,7 @@ class Declined(TypedDict):
     """A donor's failure to serve a joiner, which waits for another."""
 
     worker: int
+    donor: int | None
     reason: str
 
 

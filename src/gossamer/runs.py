@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted
+from gossamer.events import Failed
 from gossamer.experiments.single import stopping_on_signals
 from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method, training_of
@@ -152,7 +153,7 @@ def _simulate_in(out: Path, given: dict[str, Any]) -> SimulationResult:
             folder.discard()  # so that the program can be mended, and run again as it is
         else:
             reason = str(error) if isinstance(error, GossamerError) else repr(error)
-            folder.record("failed", {"reason": reason})
+            folder.record("failed", dict(Failed(reason=reason)))
         raise
     finally:
         folder.close()

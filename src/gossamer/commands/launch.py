@@ -20,6 +20,7 @@ from gossamer.commands.options import (
 )
 from gossamer.commands.processes import MetricsOption, require_cluster_extra
 from gossamer.errors import ConfigError
+from gossamer.events import Start
 from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
@@ -342,12 +343,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None) -> dic
     torch.set_num_threads(threads)
     plan.folder.record(
         "start",
-        {
-            "method": recipe.method.name,
-            "workers": workers,
-            "seed": recipe.seed,
-            "world": "cluster",
-        },
+        dict(Start(method=recipe.method.name, workers=workers, seed=recipe.seed, world="cluster")),
     )
     needs = Needs(
         workers,

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
+from gossamer.events import Failed
 from gossamer.methods.base import training_of
 from gossamer.notices import notify
 from gossamer.recipe.loading import Recipe
@@ -84,7 +85,7 @@ def run_simulation(
         display.say(f"aborted; {_resume_advice(folder, resume_command)}")
         raise
     except GossamerError as error:
-        folder.record("failed", {"reason": str(error)})
+        folder.record("failed", dict(Failed(reason=str(error))))
         again = gossamer_command("train", folder.path / "config.toml")
         error.add_note(f"files: {folder.path}")
         error.add_note(f"again from the start: {again}")

@@ -15,6 +15,7 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.events import Failed
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
 from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
@@ -394,7 +395,7 @@ class ProgramSession(Session):
             elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
             reason = f"the programs have ended before the run: {why}"
-            self._record("failed", {"reason": reason})
+            self._record("failed", dict(Failed(reason=reason)))
             raise RunFailed(reason)
         figures = self._folded()
         if missing := ", ".join(map(str, figures["missing"])):

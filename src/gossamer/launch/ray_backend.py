@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.events import Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess
@@ -185,7 +186,7 @@ class _RayProcess:
     async def wait(self) -> int:
         """Forward events until the process ends; a lost actor counts as a killed process."""
         try:
-            self._emit("placed", {"place": await self._placed()})
+            self._emit("placed", dict(Started(place=await self._placed())))
             while True:
                 events, code, self._words = await self._actor.news.remote()
                 for event in events:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Literal, Protocol
 
 from gossamer.errors import ConfigError
+from gossamer.events import Died, Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
@@ -163,7 +164,9 @@ class Supervisor:
             record.state = "alive"
             if self._stopping.is_set() or record.is_released:  # asked to end meanwhile
                 process.stop()
-            self._emit(worker, "started", {"place": process.host, "restarts": record.restarts})
+            self._emit(
+                worker, "started", dict(Started(place=process.host, restarts=record.restarts))
+            )
             try:
                 code = await process.wait()
             finally:
@@ -181,7 +184,7 @@ class Supervisor:
             last_words = process.last_words() or "no error message"
             if code == -signal.SIGKILL:
                 last_words += " (Linux kills a process when memory runs out)"
-            died = {"exit": describe_exit(code), "last_words": last_words}
+            died = dict(Died(exit=describe_exit(code), last_words=last_words))
             if record.restarts >= self._restarts:
                 record.state = "given up"
                 self._emit(worker, "given_up", died)

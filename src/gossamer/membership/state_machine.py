@@ -33,6 +33,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
+from gossamer.events import Declined
 from gossamer.membership.eviction import (
     choose_eviction,
     cut_from,
@@ -310,7 +311,7 @@ class Membership:
                 permanent=True,
             )
         record.refused_donor = entry.donor
-        about = {"worker": record.worker, "donor": entry.donor, "reason": request.reason}
+        about = dict(Declined(worker=record.worker, donor=entry.donor, reason=request.reason))
         self._events.append(("declined", about))
         self._requeue(record)
         self._advance(now_s)

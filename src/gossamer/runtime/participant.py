@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
+from gossamer.events import Rejoining
 from gossamer.membership.eviction import check_sound
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry, LeaveCause, Mixing, Role, View
@@ -173,7 +174,7 @@ class Participant(ABC):
             except OutOfSync as error:
                 self._in_method = False
                 self._was_evicted = True
-                self._emit("out_of_sync", {"reason": str(error)})
+                self._emit("out_of_sync", dict(Rejoining(reason=str(error))))
                 if self._saves_and_ends or self.peer_id in self._newest_view().leaving:
                     raise Interrupted("evicted before it could shut down gracefully") from None
                 await self._leave(error)  # a coordinator without its store does not know it

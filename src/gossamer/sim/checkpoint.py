@@ -52,6 +52,7 @@ from gossamer.comm.state import (
 )
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.events import Checkpoint
 from gossamer.membership import persistence as stored
 from gossamer.migrations.checkpoints import is_unsealed
 from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
@@ -222,7 +223,7 @@ class CheckpointWriter:
         seal(self._temporary, document)
         appear(self._temporary, self.folder)
         _rotate(self.folder)
-        run.emit("checkpoint", {"round": self.round_index, "path": str(self.folder)})
+        run.emit("checkpoint", dict(Checkpoint(round=self.round_index, path=str(self.folder))))
 
 
 def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError, GossamerError, Interrupted
+from gossamer.events import Start
 from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
@@ -190,11 +191,11 @@ def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engi
 def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> SimulationResult:
     """Run a simulation between its "start" and "end" events, and return its result."""
     run = simulation.state
-    about = {"method": run.method.name, "workers": run.num_workers, "seed": run.seed}
+    about = Start(method=run.method.name, workers=run.num_workers, seed=run.seed)
     is_new = run.engine.real and not resumes
     if is_new and (note := outer_note(run.method, run.num_workers, run.num_rounds)):
         about["note"] = note
-    run.emit("start", about)
+    run.emit("start", dict(about))
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.
     seed = derive_seed(run.seed, "method")

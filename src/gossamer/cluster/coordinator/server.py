@@ -66,6 +66,7 @@ from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.cluster.storage.abandoned import write_beside_store
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.events import Leaving, Restored
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
 from gossamer.membership.drain import drain
@@ -642,7 +643,7 @@ class Coordinator:
         run_id = request.run_id
         if run_id is not None and self._is_free_for(run_id):
             self._take_over(self._without_store(run_id), known=0)
-            self._emit("restored", {"run_id": run_id, "worker": worker})
+            self._emit("restored", dict(Restored(run_id=run_id, worker=worker)))
             text = f"resuming run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
         record = self.membership.join(request, now)
@@ -689,7 +690,7 @@ class Coordinator:
             self._take_over(rebuilt, known=view.revision)
             self._gate.revoke(dict(view.editions))
             self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
-            self._emit("restored", {"run_id": request.run_id, "worker": request.worker})
+            self._emit("restored", dict(Restored(run_id=request.run_id, worker=request.worker)))
         return Accepted(revision=self.membership.revision)
 
     def _take_over(self, membership: Membership, *, known: int) -> None:
@@ -777,7 +778,7 @@ class Coordinator:
                 raise EventRefused("identity", text, permanent=True)
             self._certified(context, request.worker)
         first = drain(self.membership, request.worker, self._clock.now())
-        self._emit("leaving", {"worker": request.worker, "round": first})
+        self._emit("leaving", dict(Leaving(worker=request.worker, round=first)))
         return Dismissed(round=first)
 
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:

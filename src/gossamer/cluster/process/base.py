@@ -49,6 +49,7 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
+from gossamer.events import Lost
 from gossamer.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import FIRST_STEP_S
@@ -460,7 +461,9 @@ class Process(Participant):
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
         self._peers = Peers(
-            self.peer_id, self._transport, lambda lost: self._events("lost", {"worker": lost})
+            self.peer_id,
+            self._transport,
+            lambda lost: self._events("lost", dict(Lost(worker=lost))),
         )
         bound = await self._transport.start()
         self._address = with_port_of(bound, advertise) or bound

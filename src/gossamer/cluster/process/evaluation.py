@@ -13,6 +13,7 @@ from torch import Tensor
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.events import HeldOut
 from gossamer.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
 from gossamer.notices import notify
 from gossamer.training.engine import Engine
@@ -47,7 +48,7 @@ def report_held_out(
     if not math.isfinite(loss_sum):
         notify("held_out_not_finite", f"the held-out loss of round {round_index} is {loss_sum}")
         return
-    fields = {"round": round_index, "loss_sum": loss_sum, "count": count, "replica": is_own}
+    fields = dict(HeldOut(round=round_index, loss_sum=loss_sum, count=count, replica=is_own))
     emit("held_out", fields)
 
 

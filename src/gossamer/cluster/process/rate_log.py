@@ -7,6 +7,7 @@ from typing import Any
 
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.route import Route
+from gossamer.events import Rates
 from gossamer.membership.pair_selection import most_telling
 from gossamer.membership.protocol import PAIRS_REPORTED, PairRate
 
@@ -75,6 +76,6 @@ class RateLog:
         if not sources or (is_known and not always):
             return False
         process = self._transport.process_id.hex()[:8]
-        self.newest = {"destination": self._name, "process": process, "sources": sources}
+        self.newest = dict(Rates(destination=self._name, process=process, sources=sources))
         self._emit(self.newest)
         return True

@@ -50,6 +50,7 @@ from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
+from gossamer.events import Back, Merged, ProcessTotals
 from gossamer.membership.protocol import ProgressReport, Status
 from gossamer.membership.records import Offer
 from gossamer.notices import notify
@@ -140,7 +141,7 @@ class SyncerProcess(Process):
         is_first = not self.stopped
         super().stop()
         if is_first and self._in_method:
-            self._events("stopped", self.totals())
+            self._events("stopped", dict(self.totals()))
 
     def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name
@@ -336,7 +337,7 @@ class SyncerProcess(Process):
         if entry.start == "checkpoint":
             load = partial(self._checkpoints.load, state, self._share)
             state = await self._in_thread("loading a merge", load)
-            self._events("back", {"merge": max(self._checkpoints.labels())})
+            self._events("back", dict(Back(merge=max(self._checkpoints.labels()))))
         else:
             if entry.start == "learners":
                 state.note_lost()
@@ -392,7 +393,7 @@ class SyncerProcess(Process):
         self.progress.counter += 1
         if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
             self._last_event_s = time.monotonic()
-            self._events("merged", {"merge": number, **self.totals()})
+            self._events("merged", dict(Merged(merge=number, **self.totals())))
 
     async def _keep_rounds(self) -> None:
         """Keep the last saved merge for the rounds that learners have completed since."""
@@ -412,7 +413,7 @@ class SyncerProcess(Process):
                 self._copies.push()
             self._keeper.tell_need(last, beside=self._checkpoints.kept)
 
-    def totals(self) -> dict[str, Any]:
+    def totals(self) -> ProcessTotals:
         """Return the sums for the summary. Times are 0, as a syncer does not train."""
         return {
             **self.progress.totals(),

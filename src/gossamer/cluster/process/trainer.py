@@ -28,6 +28,7 @@ from torch.overrides import TorchFunctionMode
 from gossamer.cluster.job import GradientEngine, PartsEngine, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
+from gossamer.events import ProcessTotals
 from gossamer.membership.protocol import Age, Busy, Effort
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
@@ -220,7 +221,7 @@ class ProcessProgress(Progress):
             round_s=self.round_useful_s,
         )
 
-    def totals(self) -> dict[str, Any]:
+    def totals(self) -> ProcessTotals:
         """Return the figures that add up since the process began."""
         return {
             "samples": self.samples,

@@ -43,6 +43,7 @@ from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, Interrupted, OutOfSync
+from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Busy,
@@ -300,7 +301,10 @@ class WorkerProcess(Process, Worker):
         first = min(self._newest_view().running_workers(), default=self.peer_id)
         records = not are_shared or first == self.peer_id
         if records:
-            self._emit("settings_changed", {"round": self._entered.round, "changes": changes})
+            self._emit(
+                "settings_changed",
+                dict(SettingsChanged(round=self._entered.round, changes=changes)),
+            )
         if not records or not isinstance(self._engine, Engine):  # a program prints no events
             logging.getLogger(__name__).warning("%s", changes_line(self._entered.round, changes))
 
@@ -608,7 +612,7 @@ class WorkerProcess(Process, Worker):
                     f"the run resumes from round {entry.round}, before this worker's newest "
                     f"checkpoint, which is kept in {kept}",
                 )
-        about = {"donor": entry.donor, "round": entry.round, "seconds": seconds}
+        about = Joined(donor=entry.donor, round=entry.round, seconds=seconds)
         self._events("joined", {**about, "digest": await self._event_digest(state)})
 
     def state_digest(self, state: MethodState) -> str | None:
@@ -673,19 +677,21 @@ class WorkerProcess(Process, Worker):
         self._evaluator.compare_losses(self._advise)
         if self._keeper is not None:
             self._keeper.tell_need(ctx.num_rounds, every)
-        fields = {
+        fields: Boundary = {
             "round": index,
             "loss": progress.loss,
             "utilization": progress.utilization(),
             "goodput": self._goodput(),
             "digest": await self._event_digest(state),
-            "learning_rate": float(self._replica.learning_rate),
             "activity": ctx.round_activity,
-            "update_norm": self._judge.round_norm,
             "logged": self.logged.take(),
             **progress.totals(),
         }
-        self._report_boundary(fields)
+        metrics = {
+            "learning_rate": float(self._replica.learning_rate),
+            "update_norm": self._judge.round_norm,
+        }
+        self._report_boundary({**fields, **metrics})
         if self._changes:
             self.announce(self._changes, are_shared=True)
             self._changes = {}

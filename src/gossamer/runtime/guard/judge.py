@@ -19,6 +19,7 @@ from statistics import median_low
 from typing import Any
 
 from gossamer.errors import UpdatesRejected
+from gossamer.events import Diverged, UpdateRejected, UpdatesJumped
 from gossamer.membership.protocol import UpdateNorms
 from gossamer.membership.spec import RunSpec
 from gossamer.methods.base import Method
@@ -119,7 +120,9 @@ class Judge:
         growth = median_low([n.newest / (n.usual or n.newest) for n in known] or [RATIO])
         if usual and growth > _GROWN and not round_.has_jumped:
             round_.has_jumped = True
-            self._emit("updates_jumped", {"round": round_.index + 1, "factor": norm / usual})
+            self._emit(
+                "updates_jumped", dict(UpdatesJumped(round=round_.index + 1, factor=norm / usual))
+            )
         if usual and norm > RATIO * await weights_norm() > 0:
             round_.ruin = f"its last update was more than {RATIO:g} times as long as the weights"
         round_.level = norm
@@ -184,7 +187,9 @@ class Judge:
         if not is_first:
             return
         number = round_.index + 1
-        self._emit("update_rejected", {"round": number, "norm": norm, "expected": expected})
+        self._emit(
+            "update_rejected", dict(UpdateRejected(round=number, norm=norm, expected=expected))
+        )
         if is_confirmed:  # else all workers might leave, after a change at all of them
             history.rejected = [
                 r for r in (*history.rejected, number) if r > number - WITHIN_ROUNDS
@@ -274,7 +279,9 @@ class Judge:
         if rounds_completed == self._spec.num_rounds:  # no loss shows what the last update did
             history.divergence = history.divergence or round_.ruin
         if history.divergence and not before:
-            self._emit("diverged", {"round": rounds_completed, "reason": history.divergence})
+            self._emit(
+                "diverged", dict(Diverged(round=rounds_completed, reason=history.divergence))
+            )
         self._round = _Round(rounds_completed, self._replica.steps_completed)
         self._replica.update_history = history.model_dump()
         self._publish()
