@@ -10,7 +10,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
@@ -36,12 +36,14 @@ class RunHistory:
         path: the folder of its store.
         phase: "running", "ended" or "stopped".
         status: the coordinator's as JSON, if it was asked.
+        read_s: the Unix time at which the events were read.
     """
 
     events: Sequence[Event]
     path: Path
     phase: str
     status: Mapping[str, Any] | None = None
+    read_s: float = field(default_factory=time.time, compare=False)
 
     @cached_property
     def _start(self) -> Event:
@@ -98,7 +100,7 @@ class RunHistory:
             return age_lines(self.status["workers"], self._name)
         if self.phase != "running" or not (noted := self.of("ages")):
             return []
-        passed_s = max(0.0, time.time() - noted[-1]["at_s"])
+        passed_s = max(0.0, self.read_s - noted[-1]["at_s"])
         return age_lines(noted[-1]["processes"], self._name, passed_s)
 
     def line(self, event: Event) -> str:

@@ -55,7 +55,7 @@ def history_plots(history: RunHistory, name: str) -> dict[str, Plot]:
             is_own = title == _HELD_OUT and any(row["replica"] for row in rows)
             shown = f"{title} of the sites' own replicas" if is_own else title
             plots[shown] = _plot(f"{name}-{key}", shown, key, {"all sites": rows}, marks)
-    return site_plots(sites, name, marks) | plots
+    return plots | site_plots(sites, name, marks)
 
 
 def site_plots(
