@@ -48,6 +48,7 @@ def rollback(
     """Roll a whole run back to an earlier round, with its optimizers and schedules.
 
     A running run is stopped; start it again to continue from that round. Nothing is deleted.
+    A run that waits for a newer checkpoint than that round's continues at once.
 
     Examples:
 
@@ -82,6 +83,10 @@ def rollback(
         then = f"all processes are stopping; when they have ended, {then}"
     if to is None:
         _print_possible(reply, json=json)
+    elif reply.continues and json:
+        print_json({"to_round": to, "continues": True})
+    elif reply.continues:
+        print_note(f"the run continues from round {to}, with the workers that have waited")
     elif json:
         print_json(reply.rollbacks[-1].model_dump(mode="json"))
     else:

@@ -218,6 +218,8 @@ class Session(ABC):
             member.phase == "waiting" and member.attached and not member.checkpoint_rounds
             for member in left
         )
+        if membership.setback is not None and membership.setback.holder in given_up:
+            return self._name(membership.setback.holder)
         return "" if has_enough and not lacks_state else self._name(given_up[-1])
 
     def _show(self) -> None:

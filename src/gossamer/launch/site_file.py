@@ -161,13 +161,19 @@ def read_site_file(path: Path, *, may_be_expired: bool = False) -> SiteFile:
             f"{path} expired on {end:%Y-%m-%d}; renew it with `gossamer prepare --out DIR` where "
             f"the run was prepared, and copy the new {file.name}.json here"
         )
-    check_names_no_code(file.changes or ())
+    if file.changes is not None:
+        settings = file.settings or PreparedSettings()  # a site may be sent a coordinator's file
+        check_names_no_code((*file.changes, *settings.changes))
+        if settings.method is not None:
+            raise _damaged(path)
     return file
 
 
 def check_names_no_code(changes: tuple[str, ...]) -> None:
     """Raise `ConfigError` if a KEY=VALUE for the sites would make them import a file or module."""
-    for section, table in apply_overrides({}, list(changes)).items():
+    # Each by itself: a class is also imported for a change that a later one replaces.
+    tables = (item for change in changes for item in apply_overrides({}, [change]).items())
+    for section, table in tables:
         for key in ("name", "optimizer") if isinstance(table, dict) else ():
             if ":" in str(table.get(key)):
                 raise ConfigError(

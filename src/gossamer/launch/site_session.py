@@ -27,6 +27,7 @@ from gossamer.launch.site_programs import SiteOptions, SitePrograms
 from gossamer.launch.supervisor import DEATH_LINES, Child, EventSink, Supervisor, describe_exit
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
+from gossamer.printing import printable
 from gossamer.utils.checkpoint_folders import FolderLock
 from gossamer.utils.files import write_atomically
 from gossamer.utils.signals import signals_call
@@ -119,6 +120,9 @@ class SiteSession:
             f"starting {', '.join(self._names)}; files: {self._site.folder}",
             severity="info",
         )
+        for change in self._site.file.changes or ():
+            text = printable(f"{self._path} overrides the recipe: {change}")
+            notify("setting_overridden", text, severity="info")
         self._running = asyncio.create_task(self._supervisor.run())
         tasks = [self._running, asyncio.create_task(self._pass_revocations_on())]
         try:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from gossamer.membership.lineage import last_generation
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import LEAD_ROUNDS, EarlyEnd, Loss, Rollback, View
 from gossamer.membership.records import MemberRecord, Suspicion, new_records
+from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
 
@@ -40,10 +42,12 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     is_settling = any(record.settling for record in membership.seats)
     leases = {"leases": [record.lease() for record in membership.seats]} if with_leases else {}
     rollbacks = [back.model_dump(mode="json") for back in membership.rollbacks]
+    saved_rounds = [list(pair) for pair in sorted(membership.saved.by_worker.items())]
     return {
         **leases,
         **({"rollbacks": rollbacks} if rollbacks else {}),
         **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
+        **({"saved_rounds": saved_rounds} if saved_rounds else {}),
         "run_id": membership.run_id,
         "history": membership.history,
         "base": membership.base,
@@ -88,8 +92,17 @@ def load(
             record.settling = False
         elif record.alive:
             record.suspicion = Suspicion(now_s + plan.keepalive_s)
-    membership.go_back(rollbacks_in(saved), now_s)
+    take_lineage(membership, saved, now_s)
     return membership
+
+
+def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
+    """Take the rollbacks and the saved rounds from the JSON that `dump` returned."""
+    membership.go_back(rollbacks_in(saved), now_s)
+    if saved["generation"] >= last_generation(membership.rollbacks):
+        membership.saved = SavedRounds(dict(saved.get("saved_rounds", ())))
+        for record in () if "saved_rounds" in saved else saved["seats"]:  # up to 0.4.0
+            membership.saved.note(MemberRecord.load(record, now_s), saved["generation"])
 
 
 def rollbacks_in(saved: dict[str, Any]) -> tuple[Rollback, ...]:

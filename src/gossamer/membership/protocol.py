@@ -27,6 +27,7 @@ from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
 from gossamer.settings import explain
+from gossamer.utils.shell import printable
 
 PROTOCOL = 8  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20
@@ -38,12 +39,14 @@ EVENTS_SENT = 256  # for the history, in one message
 EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
+_SHORT_MAX = 256
+_COMPARED = ("configuration", "task")  # fields with settings, which must arrive as they are
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
 Counter = Annotated[int, Field(ge=0, lt=1 << 53)]
 RoundOrNone = Annotated[int, Field(ge=-1, lt=1 << 53)]  # -1: before the first
 Seconds = Annotated[float, Field(ge=0)]
-Short = Annotated[str, Field(max_length=256)]
+Short = Annotated[str, Field(max_length=_SHORT_MAX)]
 Text = Annotated[str, AfterValidator(lambda text: text[:2048])]  # for people: cut, not refused
 Identity = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 
@@ -100,6 +103,13 @@ class Series(Message):
 Kept = Annotated[tuple[Series, ...], Field(max_length=SERIES_REPORTED)]
 
 
+class Saving(Message):
+    """How a worker saves checkpoints: the rounds between them, and whether a URL gets copies."""
+
+    every: Counter = 1
+    has_url: bool = False
+
+
 class Rollback(Message):
     """The run's return to the checkpoints that `workers` have of a round; see `lineage`."""
 
@@ -127,6 +137,7 @@ class RollbackReply(Message):
 
     possible: Kept
     rollbacks: tuple[Rollback, ...]
+    continues: bool = False  # the run had waited for this decision, and nothing is stopped
 
 
 class JoinRequest(Message):
@@ -142,6 +153,7 @@ class JoinRequest(Message):
     # Pairs of a checkpoint's number and a worker without which its last average was repeated.
     left_out: tuple[tuple[Counter, Index], ...] = ()
     kept: Kept = ()  # its checkpoints of all generations
+    saving: Saving = Saving()
     rollbacks: tuple[Rollback, ...] = ()  # that its folder records
     start_digest: Short = ""  # of the model that it has built from a recipe
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
@@ -468,6 +480,7 @@ class Report(ProgressReport, FromProcess):
     """A worker's or syncer's regular message."""
 
     kept: Kept = ()
+    saving: Saving = Saving()
 
 
 class Sketch(FromProcess):
@@ -758,13 +771,30 @@ def _envelope(data: bytes) -> tuple[dict[str, Any], str]:
             raise MalformedMessage("malformed", "a message without protocol, kind and body")
         if not isinstance(envelope["kind"], str):
             raise MalformedMessage("malformed", "the kind of a message is a string")
-        return envelope, json.dumps(envelope["body"], allow_nan=False)
+        body = json.dumps(envelope["body"], allow_nan=False)
+        if "\\" in body:  # as JSON writes every control code
+            body = json.dumps(_without_control_codes(envelope["body"], _COMPARED))
+        return envelope, body
     except RecursionError:
         raise MalformedMessage("malformed", "a message that is nested too deeply") from None
     except MalformedMessage:
         raise
     except ValueError:
         raise MalformedMessage("malformed", "a message that is not JSON") from None
+
+
+def _without_control_codes(value: Any, exempt: tuple[str, ...] = ()) -> Any:
+    """Return received JSON with escapes for control codes, as any text may reach a terminal."""
+    if isinstance(value, str):
+        return printable(value)[: _SHORT_MAX if len(value) <= _SHORT_MAX else None]
+    if isinstance(value, list):
+        return [_without_control_codes(item) for item in value]
+    if isinstance(value, dict):
+        return {
+            printable(key): item if key in exempt else _without_control_codes(item)
+            for key, item in value.items()
+        }
+    return value
 
 
 def _validated(body: str, kind: type[M]) -> M:

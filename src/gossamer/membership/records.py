@@ -29,6 +29,7 @@ from gossamer.membership.protocol import (
     Peer,
     Phase,
     Role,
+    Saving,
     Series,
 )
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, RunSpec
@@ -98,6 +99,7 @@ class MemberRecord:
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
     pairs: tuple[PairRate, ...] = ()  # see `ProgressReport`
     pairs_left_out: int = 0
+    saving: Saving = field(default_factory=Saving)
 
     @property
     def alive(self) -> bool:

@@ -58,6 +58,21 @@ def decide(
     return RollbackReply(possible=possible, rollbacks=(*done, new))
 
 
+def end_wait(
+    membership: Membership, request: RollbackRequest, inner_steps: int, now_s: float
+) -> RollbackReply | None:
+    """Let a run continue that waits for this very decision (see `resuming`); else return None."""
+    if membership.setback is None or membership.setback.to_round != request.to_round:
+        return None
+    if membership.plan.num_syncers:  # they keep what was merged; only the learners go back
+        if request.skip_data:
+            return None
+        request = RollbackRequest(to_round=None)
+    reply = decide(membership, request, inner_steps)
+    membership.accept_setback(reply.rollbacks, now_s)
+    return reply.model_copy(update={"continues": True})
+
+
 def _steps_between(
     kept: Sequence[Series], done: Sequence[Rollback], rounds: range, inner_steps: int
 ) -> int:

@@ -22,7 +22,8 @@ The rules:
 - The only worker with the state of the run is never evicted, as the others could not continue.
 - A coordinator that gets no report at all assumes that it is cut off itself, and evicts nobody.
 - Rounds that a worker may have started keep their members (`member_log`).
-- A run in which somebody has trained never begins again from the seed.
+- A run in which somebody has trained never begins again from the seed, and goes back far only
+  by a person's decision (`resuming`).
 - After a restart the members of rounds stay as they are until each live worker has reported or has
   been evicted.
 """
@@ -79,6 +80,7 @@ from gossamer.membership.records import (
     rounds_to_resume_from,
     workers_of,
 )
+from gossamer.membership.resuming import SavedRounds, Setback
 from gossamer.membership.spec import EventRefused, Ping, RunSpec
 
 KEPT_LOSSES = 32
@@ -106,6 +108,8 @@ class Membership:
         self.base = base
         self.generation = 0  # see `Entry`
         self.rollbacks: tuple[Rollback, ...] = ()
+        self.saved = SavedRounds()
+        self.setback: Setback | None = None  # that keeps the run from beginning again
         self.phase: RunPhase = "gathering"
         self.revision = 0
         self.log = MemberLog((), lead=LEAD_ROUNDS)
@@ -196,6 +200,7 @@ class Membership:
         fresh = MemberRecord(record.worker, record.role, cause=record.cause, reason=record.reason)
         fresh.address = request.address
         fresh.nonce = request.nonce
+        fresh.saving = request.saving
         fresh.incarnation = max(record.incarnation, self.base) + 1
         fresh.phase = "waiting"
         fresh.attempts = record.attempts
@@ -271,6 +276,8 @@ class Membership:
         record.occupy(report.busy, now_s)
         record.starting = report.starting
         record.kept = report.kept
+        record.saving = report.saving
+        self.saved.note(record, self.generation)
         record.trains = report.trains
         record.waiting_for_peer = report.waiting
         record.repeats = report.repeats
@@ -325,6 +332,7 @@ class Membership:
             return
         self._note_effort(record, request.effort, now_s)
         record.kept = record.kept if request.kept is None else request.kept
+        self.saved.note(record, self.generation)
         if request.cause == "finished":
             self.accounts.end(record.worker, "finished")
             record.phase = "finished"
@@ -365,6 +373,7 @@ class Membership:
         if self.generation >= last_generation(self.rollbacks):
             return
         reason = f"the run goes back to round {self.rollbacks[-1].to_round}"
+        self.saved = SavedRounds()
         self.leaving = set()
         self.set_early_end(None)
         for record in self.seats:
@@ -379,6 +388,14 @@ class Membership:
         self.history = True
         self._gathering_since_s = None
         self.revision += 1
+
+    def accept_setback(self, rollbacks: tuple[Rollback, ...], now_s: float) -> None:
+        """Begin again with the workers that wait, as a person has given the later rounds up."""
+        self.saved = SavedRounds()
+        self.rollbacks = rollbacks
+        for record in self.seats:
+            restrict(record, rollbacks)
+        self._advance(now_s)
 
     def heard_until(self, time_s: float) -> None:
         """Note a contact with any worker at `time_s`: the coordinator was not cut off then."""
@@ -638,6 +655,7 @@ class Membership:
 
     def _advance(self, now_s: float) -> None:
         """Make every decision that is possible now."""
+        self.setback = None
         if self.phase == "ended":
             self._turn_away()
             return
@@ -733,6 +751,10 @@ class Membership:
         )
         if rounds is None and self.history:
             return  # nobody has a state: `note` says so
+        self.setback = self.saved.setback(workers, rounds) if rounds else None
+        if self.setback is not None:
+            return
+        self.saved = SavedRounds(dict(rounds or {}))
         start: Start = "seed"
         if rounds is None:
             rounds = {record.worker: 0 for record in workers}

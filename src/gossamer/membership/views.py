@@ -71,6 +71,8 @@ def note_of(membership: Membership) -> str:
     if membership.is_stopping:
         note = "all processes end at their next boundary, as somebody has stopped the run"
         return note if any(record.alive for record in records) else ""
+    if membership.setback is not None:
+        return membership.setback.note()
     if membership.phase == "gathering":
         ready = [s for s in records if s.phase == "waiting" and s.attached]
         workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round

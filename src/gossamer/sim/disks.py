@@ -23,7 +23,7 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.membership.lineage import series_of
-from gossamer.membership.protocol import Series
+from gossamer.membership.protocol import Saving, Series
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.training.devices import host_copy
@@ -67,6 +67,7 @@ class Disk:
 
     def __init__(self, every: int) -> None:
         self._every = every
+        self.saving = Saving(every=every)
         self._saved: dict[int, MemoryCheckpoint] = {}
 
     def save(

@@ -121,6 +121,8 @@ class SimWorker(Worker):
             progress=progress.counter,
             **progress.of_waiting(),
             unreached=unreached,
+            kept=self._disk.kept(),
+            saving=self._disk.saving,
         )
 
     @property
@@ -151,6 +153,7 @@ class SimWorker(Worker):
             generation=offer.generation,
             left_out=offer.left_out,
             kept=self._disk.kept(),
+            saving=self._disk.saving,
             configuration="{}",
             fingerprint="0" * 32,
         )

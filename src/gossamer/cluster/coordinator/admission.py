@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import json
 from collections.abc import Container
+from pathlib import Path
 from typing import Any, TypeVar
 
 from gossamer.cluster.changes import shared_part
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
-from gossamer.cluster.net.certs import peer_id_of
+from gossamer.cluster.net.certs import COORDINATOR, peer_id_of
 from gossamer.cluster.net.channels import common_name_of
 from gossamer.cluster.settings import USER_TASK
-from gossamer.errors import ConfigError
+from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store, newest_record
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import (
     JoinRequest,
     MalformedMessage,
     Message,
     Refusal,
     RestoreRequest,
+    Rollback,
     decode,
 )
 from gossamer.membership.spec import EventRefused, RunSpec
+from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
 from gossamer.utils.fingerprint import fingerprint, first_difference
 
@@ -58,6 +63,44 @@ def certified_peer(context: Any, worker: int | None, plan: RunSpec) -> int:
             "identity", f"the certificate of {name!r} is not that of {wanted}", permanent=True
         )
     return peer_id
+
+
+def check_may_stop(context: Any) -> None:
+    """Refuse a caller without the coordinator's certificate."""
+    if common_name_of(context) != COORDINATOR:
+        text = "only the coordinator's certificate can stop a run, or roll it back"
+        raise EventRefused("identity", text, permanent=True)
+
+
+def decided_rollbacks(
+    request: JoinRequest, membership: Membership, store: Path, *, has_keys: bool
+) -> tuple[Rollback, ...]:
+    """Return the run's rollbacks; refuse a process whose folder has one that nobody decided here.
+
+    Only a coordinator that has lost its store learns of a rollback from a site. With certificates
+    (`has_keys`) that must be one in the past, since which the site has trained and saved.
+    """
+    claimed = last_generation(request.rollbacks)
+    is_of_run = request.run_id in (None, membership.run_id)  # the membership refuses others
+    if claimed <= last_generation(membership.rollbacks) or not is_of_run:
+        return membership.rollbacks
+    try:  # the second is that of a launched run
+        own, _ = newest_record([beside_store(store), store.parent / ROLLBACKS], membership.run_id)
+    except CheckpointError as error:
+        raise EventRefused("rollback", str(error), permanent=True) from None
+    if claimed <= last_generation(own):
+        return own
+    knows_nothing = membership.is_untouched and not membership.saved.by_worker
+    if (knows_nothing and request.generation > claimed) or (membership.base and not has_keys):
+        return request.rollbacks
+    name = "a worker" if request.worker is None else membership.plan.name_of(request.worker)
+    text = (
+        f"the {ROLLBACKS} of {name} goes back to round {request.rollbacks[-1].to_round}, which "
+        f"this coordinator has not decided; remove that file, or, if the rollback is real and the "
+        f"store was lost, copy the file to {beside_store(store)} on the coordinator's machine"
+    )
+    notify("rollback_refused", text)
+    raise EventRefused("rollback", text, permanent=True)
 
 
 def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreRequest) -> None:

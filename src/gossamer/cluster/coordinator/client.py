@@ -61,6 +61,7 @@ from gossamer.membership.protocol import (
     RollbackRequest,
     Roster,
     RunSettings,
+    Saving,
     Series,
     SettingsRequest,
     Sketch,
@@ -74,6 +75,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 from gossamer.notices import notify
 from gossamer.utils.fingerprint import canonical, fingerprint
+from gossamer.utils.shell import printable
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`
@@ -154,6 +156,7 @@ class Client:
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
         self.kept: Callable[[], tuple[Series, ...]] = tuple  # returns its process's checkpoints
+        self.saving = Saving()
         self._joined: JoinRequest | None = None
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
@@ -237,6 +240,7 @@ class Client:
             left_out=tuple(left_out),
             kept=self.kept(),
             rollbacks=rollbacks,
+            saving=self.saving,
             start_digest=start_digest,
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
@@ -327,7 +331,9 @@ class Client:
         if not self._follows.is_set():
             return False
         try:
-            report = Report(**self._identity(), **dict(progress), kept=self.kept())
+            report = Report(
+                **self._identity(), **dict(progress), kept=self.kept(), saving=self.saving
+            )
             self.answer = await self._call("Report", report, Accepted)
         except _Away as error:
             if _code(error) != FORGOTTEN:  # `watch` restores the run
@@ -564,7 +570,7 @@ class Client:
         """Return the text of a temporary failure. Raises `ConfigError` for a permanent one."""
         if isinstance(error, _Away):
             return str(error)
-        cause = (error.details() or "").rpartition("last error: ")[2]  # without gRPC's preamble
+        cause = printable(error.details() or "").rpartition("last error: ")[2]  # no preamble
         text = f"{error.code().name.lower()}: {cause}"
         if error.code() not in _TEMPORARY:
             raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")

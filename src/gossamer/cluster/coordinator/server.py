@@ -31,6 +31,8 @@ from gossamer.cluster.coordinator.admission import (
     check_address,
     check_configuration,
     check_form,
+    check_may_stop,
+    decided_rollbacks,
     outbound_note,
     read,
     refusal,
@@ -103,7 +105,7 @@ from gossamer.membership.protocol import (
     WatchRequest,
     encode,
 )
-from gossamer.membership.rollback import decide
+from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
@@ -169,7 +171,7 @@ class Coordinator:
             self._listed_at_start = self._gate.listed()
             self.membership = self._resume(saved)
             if saved is not None and saved["membership"]["run_id"] == self.membership.run_id:
-                self.membership.go_back(stored.rollbacks_in(saved["membership"]), self._clock.now())
+                stored.take_lineage(self.membership, saved["membership"], self._clock.now())
             with self.notices.entered():
                 self._trackers = TrackerFeed(settings, self.membership.run_id)
             self._open_history()
@@ -646,7 +648,9 @@ class Coordinator:
             self._emit("restored", dict(Restored(run_id=run_id, worker=worker)))
             text = f"resuming run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
-        record = self.membership.join(request, now)
+        has_keys = self._credentials is not None
+        rollbacks = decided_rollbacks(request, self.membership, self._store.path, has_keys=has_keys)
+        record = self.membership.join(request.model_copy(update={"rollbacks": rollbacks}), now)
         self._start_digests[record.worker] = request.start_digest
         self._reservations.end(record.worker)
         if self._relaying is not None:
@@ -774,8 +778,7 @@ class Coordinator:
         """
         if self._credentials is not None and common_name_of(context) != COORDINATOR:
             if request.worker is None:
-                text = "only the coordinator's certificate can stop a run"
-                raise EventRefused("identity", text, permanent=True)
+                check_may_stop(context)
             self._certified(context, request.worker)
         first = drain(self.membership, request.worker, self._clock.now())
         self._emit("leaving", dict(Leaving(worker=request.worker, round=first)))
@@ -784,13 +787,19 @@ class Coordinator:
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
         """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
         membership, inner_steps = self.membership, inner_steps_in(self.settings.configuration)
-        reply = decide(membership, request, inner_steps)  # a refusal stops nothing
-        if request.to_round is not None:
+        if request.to_round is None:
+            return decide(membership, request, inner_steps)
+        if self._credentials is not None:
+            check_may_stop(context)
+        reply = end_wait(membership, request, inner_steps, self._clock.now())
+        if reply is None:
+            reply = decide(membership, request, inner_steps)  # a refusal stops nothing
             stop = await self._drain(DismissRequest(worker=None), context)
             membership.has_long_rounds = False  # the rollback counts on the round that is planned
             if membership.phase == "running":
                 reply = decide(membership, request, inner_steps, stops_at=stop.round)
             membership.rollbacks = reply.rollbacks
+        if reply.rollbacks:
             with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
                 write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
         return reply

@@ -52,6 +52,7 @@ from gossamer.membership.protocol import (
     ModelSize,
     ProgressReport,
     Rollback,
+    Saving,
     SiteTime,
     Status,
 )
@@ -267,6 +268,8 @@ class WorkerProcess(Process, Worker):
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
+            has_url = self._copies is not None
+            self._client.saving = Saving(every=self.job.checkpoint_every, has_url=has_url)
             self._saver = Saver(
                 self._checkpoints,
                 self.progress,

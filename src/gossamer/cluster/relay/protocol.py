@@ -30,6 +30,7 @@ from gossamer.cluster.net.revocations import host_name
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Identity, Message, Short
 from gossamer.membership.spec import DEADLINE_S, KEEPALIVE_S
+from gossamer.utils.shell import printable
 
 RELAY, TUNNEL = "gossamer.Relay", "gossamer.Tunnel"
 FRAME_BYTES = 128 << 10  # progress shows in whole frames, and each takes time in the event loop
@@ -171,7 +172,7 @@ async def request_of(frame: Any, kind: type[M], context: Context) -> M:
 
 def failure_of(error: aio.AioRpcError, server: Server) -> NoPath:
     """Return the error for a call that has failed."""
-    cause = (error.details() or error.code().name).rpartition("last error: ")[2]
+    cause = printable(error.details() or error.code().name).rpartition("last error: ")[2]
     cause = re.sub(rf"^[A-Z_]+: ipv[46]:({re.escape(server.address)}: )?", "", cause)
     refusals = ("NOT_FOUND", "PERMISSION_DENIED", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
     kind = NoPath if error.code().name in refusals else ServerAway

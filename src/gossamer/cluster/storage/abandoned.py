@@ -66,9 +66,14 @@ def write_rollbacks(folder: Path, run_id: str, rollbacks: Sequence[Rollback]) ->
     _write(folder / ROLLBACKS, run_id, rollbacks)
 
 
+def beside_store(store: Path) -> Path:
+    """Return the file in which a coordinator records its run's rollbacks."""
+    return Path(f"{store}.{ROLLBACKS}")
+
+
 def write_beside_store(store: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
     """Record a run's rollbacks for exports, which cannot open a locked store. Raises `OSError`."""
-    _write(Path(f"{store}.{ROLLBACKS}"), run_id, rollbacks)
+    _write(beside_store(store), run_id, rollbacks)
 
 
 def _write(path: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:

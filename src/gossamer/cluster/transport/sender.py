@@ -35,6 +35,7 @@ from gossamer.cluster.transport.wire import (
     parse_reply,
 )
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
+from gossamer.utils.shell import printable
 
 _log = logging.getLogger(__name__)
 
@@ -351,7 +352,8 @@ class Sending:
         while True:
             frame = await call.read()
             if not isinstance(frame, bytes):
-                raise _Broken(f"the stream ended early: {await call.details() or 'no reason'}")
+                reason = printable(await call.details() or "no reason")
+                raise _Broken(f"the stream ended early: {reason}")
             self._sender.counters.bytes_received += len(frame)
             try:
                 reply = parse_reply(frame)
@@ -466,7 +468,7 @@ async def _hang_up(call: aio.StreamStreamCall[bytes, bytes]) -> None:
 
 def _describe(error: BaseException) -> str:
     if isinstance(error, aio.AioRpcError):
-        return error.details() or error.code().name
+        return printable(error.details() or error.code().name)
     return str(error) or type(error).__name__
 
 

@@ -32,6 +32,7 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
 from gossamer.utils.host_memory import returned_memory
+from gossamer.utils.shell import printable
 
 PROTOCOL_VERSION = 6
 HEADER_BYTES_MAX = 4096
@@ -407,6 +408,6 @@ def parse_reply(frame: bytes) -> Reply:
         return Reply("accepted")
     if kind == b"R" and 0 < len(rest) <= 1 + REASON_BYTES_MAX:
         known = {reason.value: reason for reason in Reason}
-        text = rest[1:].decode(errors="replace")
+        text = printable(rest[1:].decode(errors="replace"))
         return Reply("refused", reason=known.get(rest[0], Reason.PROTOCOL), text=text)
     raise Refused(Reason.MALFORMED, "the reply makes no sense")

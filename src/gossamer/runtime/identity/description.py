@@ -28,6 +28,7 @@ from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout, plain_name
 from gossamer.training.tensor_kinds import dense_parts, unusual_kind
+from gossamer.utils.shell import printable
 
 SETTINGS, VALUES = "settings", "values"
 _OF_TASK = "of_task"  # which can build the model again, unlike a user's program
@@ -134,8 +135,8 @@ def check_model(
         raise PayloadCorrupt(f"{whose} does not say what its model is") from None
     if difference is not None:
         raise ConfigError(
-            f"{whose} has another model: {difference}; all workers build the same model, with the "
-            f"same settings, in the same order, on the same frozen weights"
+            f"{whose} has another model: {printable(difference)}; all workers build the same "
+            f"model, with the same settings, in the same order, on the same frozen weights"
         )
 
 
