@@ -67,12 +67,17 @@ class MethodState:
     Attributes:
         equals_parameters: names of the tensors that hold the replica's parameters at every
             boundary, so that a joiner is sent them once.
+        update_base: the name of a tensor with the values that the worker has last received. The
+            update guard measures from it, and returns to it when it drops an update.
+        passes_base: the method gives `Context.train` a `base` instead; for memory estimates.
         by_learner: names of a syncer's tensors that have a column for each learner, and grow where
             more come; see `comm.state.make_room`.
         in_parts: names of a syncer's vectors that `Method.syncer_parts` divides.
     """
 
     equals_parameters: ClassVar[tuple[str, ...]] = ()
+    update_base: ClassVar[str] = ""
+    passes_base: ClassVar[bool] = False
     by_learner: ClassVar[tuple[str, ...]] = ()
     in_parts: ClassVar[tuple[str, ...]] = ()
 
@@ -328,13 +333,17 @@ class Context(Outlet, Protocol):
     def blame(self, error: WorkerFaulty) -> None:
         """Ask the coordinator to evict the workers that keep this round from being completed."""
 
-    async def train(self, num_steps: int, *, in_parts: bool = False) -> TrainReport:
+    async def train(
+        self, num_steps: int, *, in_parts: bool = False, base: Tensor | None = None
+    ) -> TrainReport:
         """Do inner steps on `replica`. Other tasks of this worker make progress meanwhile.
 
         Args:
             in_parts: until it trains again, the method uses only the slices of `replica.parameters`
                 that it passes to `refresh_parameters`. With `gm.join` that saves copies of all the
                 others from and to the user's model. Boundaries refresh all, to be read.
+            base: a copy of the parameters that the method has just made; the update guard then
+                needs none of its own. See `MethodState.passes_base`.
 
         Raises `NonFiniteError` where the loss or a parameter stops being finite.
         """

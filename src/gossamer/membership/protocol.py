@@ -356,6 +356,8 @@ class UpdateNorms(Message):
     usual: float = 0.0
     largest: float = 0.0
     first_loss: float | None = None
+    loss_ratio: float = 0.0  # of its newest loss to its first one
+    trial_loss: float = 0.0  # on what may be new data
     is_off: bool = False
 
 

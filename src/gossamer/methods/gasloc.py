@@ -89,6 +89,8 @@ class GASLoCState(MethodState):
         next_slice: where its next slice for a slow link begins, as a fraction of P.
     """
 
+    passes_base: ClassVar[bool] = True
+
     momentum: Tensor
     news: list[float] = field(default_factory=list)
     next_slice: float = 0.0
@@ -195,7 +197,7 @@ class GASLoC(OuterMethod):
             async with ctx.task_group() as tasks:
                 if timed:
                     state.next_slice = timed.begin(tasks, point, state.next_slice)
-                await self._train(ctx, round_, news, neighbours)
+                await self._train(ctx, round_, news, neighbours, point)
                 await (timed.mix() if timed else self._mix(ctx, round_, news, neighbours))
             ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
             delta = ctx.scratch()
@@ -244,11 +246,13 @@ class GASLoC(OuterMethod):
         slack = min(_SPEED_NOISE, self.round_budget) if self.local_steps == "by_time" else 1.0
         return steps_by_speed(self.inner_steps, worker, news.recent(round_), slack)
 
-    async def _train(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
+    async def _train(
+        self, ctx: Context, round_: Round, news: News, neighbours: Neighbours, point: Tensor
+    ) -> None:
         """Do the inner steps, and note how long one took."""
         steps = self._steps(ctx.worker, round_, news, neighbours)
         begun = ctx.now()
-        await ctx.train(steps)
+        await ctx.train(steps, base=point)
         step_s = (ctx.now() - begun) / steps
         ctx.replica.steps_completed += self.inner_steps - steps  # the schedule goes by rounds
         if self.local_steps != "equal":

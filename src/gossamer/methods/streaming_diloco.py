@@ -68,6 +68,8 @@ PAPER_LAYERS = 3  # of a fragment
 class StreamingDiLoCoState(MethodState):
     """Last agreed values [P] and outer momentum [P] of the fragments; equal on all workers."""
 
+    update_base: ClassVar[str] = "anchor"
+
     anchor: Tensor
     momentum: Tensor
 

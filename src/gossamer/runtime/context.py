@@ -275,15 +275,11 @@ class WorkerContext(Outlet, Mail):
             done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
             recorder = self.recorder
             result = await (done if recorder is None else recorder.compute(done))
-        if self._guard is not None:
-            self._guard.note_computed(work, args, result)
         return result
 
     async def compute_untaped(self, work: Callable[[], float]) -> float:
         """See `gossamer.runtime.guard.updates.GuardedContext`."""
-        other = self._untaped()
-        other.end_guard()  # which would take this for the method's arithmetic
-        return await other.compute(work)
+        return await self._untaped().compute(work)
 
     def now(self) -> float:
         return asyncio.get_running_loop().time() if self.recorder is None else self.recorder.now()
@@ -567,10 +563,12 @@ class WorkerContext(Outlet, Mail):
 
     # ------------------------------------------------------------------------------------- training
 
-    async def train(self, num_steps: int, *, in_parts: bool = False) -> TrainReport:
+    async def train(
+        self, num_steps: int, *, in_parts: bool = False, base: Tensor | None = None
+    ) -> TrainReport:
         train = self._parts.train_in_parts if in_parts and self._parts else self._trainer.train
         if self._guard is not None:
-            await self._guard.before_training(in_parts=in_parts)
+            await self._guard.before_training(base, in_parts=in_parts)
         report = await self._training("train", train(num_steps))
         self._count(report)
         if self._guard is not None and not in_parts:
@@ -623,6 +621,8 @@ class WorkerContext(Outlet, Mail):
             )
 
     def _count(self, report: TrainReport) -> None:
+        if self._guard is not None:
+            self._guard.note_steps(report)
         self._loss_sum += report.loss * report.num_steps
         self._loss_steps += report.num_steps
         self.progress.samples += report.num_samples

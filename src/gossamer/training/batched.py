@@ -97,6 +97,7 @@ class _Result:
         replica.steps_completed = self.ended.steps_completed
         replica.samples_completed = self.ended.samples_completed
         replica.learning_rate = self.ended.learning_rate
+        replica.rate_sum += self.ended.rate_sum - self.begun.rate_sum
 
 
 class BatchedEngine(Engine):

@@ -342,6 +342,7 @@ class Engine:
 
     def _count(self, replica: Replica, num_steps: int, loss: float) -> TrainReport:
         replica.steps_completed += num_steps
+        replica.rate_sum += num_steps * replica.learning_rate
         num_samples = num_steps * self.units_of(replica)
         replica.samples_completed += num_samples
         return TrainReport(num_steps, loss, num_samples)

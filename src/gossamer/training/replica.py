@@ -44,6 +44,7 @@ class Replica:
         steps_completed: inner steps done so far; the index of the next one.
         samples_completed: tokens or samples trained on so far.
         learning_rate: the learning rate of the latest inner step.
+        rate_sum: the sum of the learning rates of this round's steps; the update guard resets it.
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
             tokens; None: it goes by `steps_completed`.
@@ -86,6 +87,7 @@ class Replica:
     update_history: dict[str, Any] = field(default_factory=dict)
     model_device: torch.device | None = None
     early_losses: list[Tensor | float] = field(default_factory=list)
+    rate_sum: float = 0.0
 
     def note_loss(self, loss: Tensor | float) -> None:
         """Keep an early step's loss, without waiting for its device."""

@@ -428,6 +428,8 @@ class UserEngine:
         num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
         replica.samples_completed += num_samples
         if self.optimizer is not None:
+            # A scheduler has set the next step's rate by now.
+            replica.rate_sum += replica.learning_rate or self.optimizer.learning_rate
             replica.learning_rate = self.optimizer.learning_rate
             self.optimizer.stepped()
         if isinstance(loss, Tensor):

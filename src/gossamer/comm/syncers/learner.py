@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from typing import ClassVar
 from typing import NamedTuple
 
 from torch import Tensor
@@ -54,6 +55,8 @@ class LearnerState(MethodState):
         sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
         carried: by fragment, the steps that were kept when its last update came.
     """
+
+    update_base: ClassVar[str] = "anchor"
 
     anchor: Tensor
     steps: Tensor

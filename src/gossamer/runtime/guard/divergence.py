@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from statistics import median_low
 
 from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.guard.peers import NormBoard
+from gossamer.runtime.guard.trial import Trial
 
 RISE = 10.0
+_APART = 3.0  # the factor by which one site's loss has risen more than its peers'
 STEADY_STEPS = 10  # over which the noise of single batches evens out
 
 
@@ -22,8 +25,15 @@ class LossWatch:
         self._num_rounds = num_rounds
         self._span = math.ceil(STEADY_STEPS / inner_steps)  # rounds that are compared together
 
-    async def add(self, rounds_completed: int, loss: float, first_step: float) -> None:
-        """Add the mean training loss of a round; `first_step` is `Replica.first_loss`."""
+    async def add(
+        self, rounds_completed: int, loss: float, first_step: float, trial: Trial | None
+    ) -> None:
+        """Add the mean training loss of a round.
+
+        Args:
+            first_step: see `Replica.first_loss`.
+            trial: begins if the loss is too high; None if new data cannot be the cause.
+        """
         history = self._history
         if not math.isfinite(history.loss_sum + loss):  # none was reported, or a step was skipped
             return
@@ -39,14 +49,48 @@ class LossWatch:
             history.first_loss = await self._of_peers() or RISE * mean
         elif history.first_loss is None:  # the first round may have exploded already
             history.first_loss = min(mean, RISE * first_step) if first_step > 0 else mean
-        if mean > RISE * history.first_loss > 0 and history.divergence is None:
+        history.last_loss = mean
+        if history.open_trial is not None:
+            await self._continue_trial(history.open_trial)
+        if self._is_high and history.divergence is None and history.trial is None:
             # A worker whose data suited the first weights loses by the others' training.
             history.first_loss = max(history.first_loss, await self._of_peers())
+            if self._is_high and rounds_completed < self._num_rounds:
+                history.trial = trial
         history.divergence = None
-        if mean > RISE * history.first_loss > 0:
+        if self._is_high and history.open_trial is None and not await self._is_far_below_a_peer():
             history.divergence = (
                 f"its training loss is {mean:.3g}, more than {RISE:g} times that of the run's start"
             )
+
+    @property
+    def ratio(self) -> float:
+        """Return the newest loss divided by the first one; 0 if either is unknown."""
+        history = self._history
+        return history.last_loss / history.first_loss if history.first_loss else 0.0
+
+    @property
+    def _is_high(self) -> bool:
+        return self.ratio > RISE
+
+    async def _is_far_below_a_peer(self) -> bool:
+        """Return whether a peer's trial may explain this loss: the model adapts to new data."""
+        peers = await self._board.read() or ()
+        return any(peer.norms.trial_loss > RISE * self._history.last_loss for peer in peers)
+
+    async def _continue_trial(self, trial: Trial) -> None:
+        """Add the newest loss to a trial. One that passes makes that loss the worker's first."""
+        history = self._history
+        trial.losses.append(history.last_loss)
+        verdict = trial.verdict()
+        if self._is_high and (peers := await self._board.read()) is not None:
+            # A ruined model's loss falls too, but it is high at all sites.
+            theirs = median_low([peer.norms.loss_ratio for peer in peers] or [math.inf])
+            verdict = verdict if _APART * theirs < self.ratio else "fault"
+        trial.has_failed = verdict == "fault"
+        if verdict == "data":
+            history.first_loss = history.first_loss and max(history.first_loss, history.last_loss)
+            history.trial = None
 
     async def _of_peers(self) -> float:
         """Return the largest first loss of the other workers; 0 if none is known."""

@@ -5,6 +5,10 @@ the largest of the run so far: near a minimum norms vary widely, and harmlessly.
 worker wait for its peers to get as far. It drops the update if that is also `RATIO` times the
 median of theirs. If theirs have grown too, the jump is reported and accepted.
 
+The usual norm grows with the learning rate, unless the loss shows that the new rate does harm. An
+outlier that comes with a higher loss, and is small beside the weights, may be due to new data: it
+is dropped, and the next ones are kept on `trial`.
+
 A joiner begins with its peers' history. In the first round nobody has one, and an update is suspect
 if it is longer than the weights.
 """
@@ -26,12 +30,14 @@ from gossamer.methods.base import Method
 from gossamer.runtime.guard.divergence import STEADY_STEPS, LossWatch
 from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.guard.peers import NormBoard, PeerNorms
+from gossamer.runtime.guard.trial import RISEN, Trial
 from gossamer.runtime.progress import Progress
-from gossamer.training.replica import Replica
+from gossamer.training.replica import Replica, TrainReport
 
 RATIO = 10.0
 REJECTIONS_MAX, WITHIN_ROUNDS = 3, 5  # with which a worker leaves
 _GROWN = 3.0  # a factor between norms that is more than noise
+_TRIAL_SHARE_MAX = 0.25  # of the weights' norm; a longer update is not risked
 _PATIENCE_MAX_S = 10.0
 
 
@@ -53,6 +59,15 @@ class _Round:
     dropped: float = 0.0  # the smallest rejected norm
     has_jumped: bool = False  # at the other workers too
     ruin: str | None = None  # how an accepted jump has ruined the weights
+    steps: int = 0
+    loss_sum: float = 0.0
+    longest: float = 0.0  # of all norms
+    trial_norm_max: float | None = None  # measured only if the loss has risen
+
+    @property
+    def loss(self) -> float:
+        """Return the mean loss so far; NaN if none is reported."""
+        return self.loss_sum / self.steps if self.steps else math.nan
 
 
 class Judge:
@@ -88,6 +103,7 @@ class Judge:
         self._borrows = round_index > 0 and not self.history.recent
         self._round = _Round(round_index, replica.steps_completed)
         self._losses = LossWatch(self.history, board, method.inner_steps, spec.num_rounds)
+        replica.rate_sum = 0.0
         self._weights_norm: float | None = None  # before the first update
         self.round_norm: float | None = None
         self.pending_rate: float | None = None
@@ -95,16 +111,25 @@ class Judge:
 
     # -------------------------------------------------------------------------------------- updates
 
+    def note_steps(self, report: TrainReport) -> None:
+        """Add the loss of steps, before their update is checked."""
+        self._round.steps += report.num_steps
+        self._round.loss_sum += report.loss * report.num_steps
+
     async def rejects(self, norm: float, weights_norm: Callable[[], Awaitable[float]]) -> bool:
         """Return whether an update is to be dropped. Raises `UpdatesRejected` after too many.
 
         Args:
             weights_norm: returns the norm of the weights without the update.
         """
+        round_, trial = self._round, self.history.open_trial
+        round_.longest = max(round_.longest, norm)
         if not await self.suspects(norm, weights_norm):
             self.accept(norm)
             return False
-        round_ = self._round
+        if trial is not None and norm <= min(RATIO * trial.norm, round_.trial_norm_max or 0.0):
+            self.accept(norm)
+            return False
         if 0 < round_.dropped <= _GROWN * norm:  # its peers have been asked about such a one
             self._publish()
             return True
@@ -134,17 +159,31 @@ class Judge:
         if self._borrows:
             await self._borrow_history()
         history, round_ = self.history, self._round
-        if (
-            not self._method.guards_updates(by_default=not history.is_off)
-            or norm <= 2 * round_.level
-        ):
+        if not self._method.guards_updates(by_default=not history.is_off):
+            return False
+        if round_.trial_norm_max is None and (history.open_trial or self._has_loss_risen):
+            steps = self._method.inner_steps if self._checks_gradients else 1
+            round_.trial_norm_max = _TRIAL_SHARE_MAX * await weights_norm() / math.sqrt(steps)
+        if norm <= 2 * round_.level:
             return False
         warms_up = round_.index == 1 and self._replica.learning_rate > 5 * history.learning_rate
         if history.usual and not warms_up:
-            return norm > max(RATIO * history.usual, self._harmless())
+            is_large = norm > max(RATIO * history.usual, self._harmless())
+            return is_large and not await self._is_due_to_rate(norm, weights_norm)
         if self._weights_norm is None:
             self._weights_norm = await weights_norm()
         return norm > (self._weights_norm or self._beyond_steps())
+
+    async def _is_due_to_rate(
+        self, norm: float, weights_norm: Callable[[], Awaitable[float]]
+    ) -> bool:
+        """Return whether a higher learning rate explains a norm, and has done no harm."""
+        history, loss = self.history, self._round.loss
+        if norm > RATIO * history.usual_at(self._rate):
+            return False
+        if loss > RATIO * max(history.first_loss or 0.0, history.last_loss) > 0:
+            return False
+        return loss < history.last_loss or norm <= await weights_norm()
 
     def accept(self, norm: float) -> None:
         """Add the norm of an update, or of a part of one, that is no outlier."""
@@ -159,6 +198,24 @@ class Judge:
         return done + (self.pending_rate is not None)
 
     @property
+    def _mean_rate(self) -> float:
+        return float(self._replica.rate_sum) / max(1, self._round.steps)
+
+    @property
+    def _rate(self) -> float:
+        """Return the highest learning rate that the update under way may have had."""
+        return max(self._mean_rate, self.pending_rate or self._replica.learning_rate)
+
+    @property
+    def _has_loss_risen(self) -> bool:
+        history = self.history
+        return self._round.loss > RISEN * min(history.last_loss, history.first_loss or 0.0) > 0
+
+    @property
+    def _checks_gradients(self) -> bool:
+        return self._method.makes_own_steps or self.pending_rate is not None
+
+    @property
     def _may_grow(self) -> bool:
         """Return whether a new optimizer or a schedule's restart explains larger updates."""
         history = self.history
@@ -168,9 +225,8 @@ class Judge:
         """Return a norm up to which updates are accepted, however small the recent ones are."""
         if self._may_grow:
             return 2 * self.history.largest
-        method = self._method
-        is_noisy = method.makes_own_steps or self.pending_rate is not None  # single batches count
-        return self.history.peak * (2 if is_noisy or method.inner_steps < STEADY_STEPS else 0.5)
+        is_noisy = self._checks_gradients or self._method.inner_steps < STEADY_STEPS
+        return self.history.peak * (2 if is_noisy else 0.5)
 
     def _beyond_steps(self) -> float:
         """Return `RATIO` times the most that Adam could have moved the weights in this round."""
@@ -213,6 +269,8 @@ class Judge:
             usual=history.usual,
             largest=history.largest,
             first_loss=history.first_loss,
+            loss_ratio=self._losses.ratio,
+            trial_loss=history.open_trial.level if history.open_trial else 0.0,
             is_off=history.is_off,
         )
         self._board.publish(norms, is_urgent=suspect > 0 or round_.checks == 1)
@@ -268,14 +326,13 @@ class Judge:
         if rounds_completed == round_.index:  # the method begins here
             return
         self.round_norm = max(round_.largest, round_.dropped) or None
-        if round_.largest and not round_.dropped:
-            has_grown = self._may_grow and round_.largest > _GROWN * history.usual
-            history.add(round_.largest, is_new_level=has_grown or round_.has_jumped)
-            history.is_fresh = False
-        history.learning_rate = float(self._replica.learning_rate)
         before = history.divergence
-        if loss is not None and not round_.dropped:
-            await self._losses.add(rounds_completed, loss, self._replica.first_loss)
+        if round_.dropped:
+            history.trial = history.trial or self._new_trial()
+        else:
+            await self._add_round(rounds_completed, loss)
+        history.learning_rate = float(self._replica.learning_rate)
+        self._replica.rate_sum = 0.0
         if rounds_completed == self._spec.num_rounds:  # no loss shows what the last update did
             history.divergence = history.divergence or round_.ruin
         if history.divergence and not before:
@@ -285,6 +342,33 @@ class Judge:
         self._round = _Round(rounds_completed, self._replica.steps_completed)
         self._replica.update_history = history.model_dump()
         self._publish()
+
+    async def _add_round(self, rounds_completed: int, loss: float | None) -> None:
+        """Add the loss and the norm of a round in which nothing was dropped."""
+        history, round_ = self.history, self._round
+        was_on_trial = history.open_trial is not None
+        if loss is not None:
+            first_step = self._replica.first_loss
+            await self._losses.add(rounds_completed, loss, first_step, self._new_trial())
+        if was_on_trial and history.trial is not None:  # its norms are not usual until it passes
+            return
+        if history.open_trial is None and history.divergence is None:
+            history.trial = None
+        if round_.largest:
+            is_explained = was_on_trial or self._may_grow
+            has_grown = is_explained and round_.largest > _GROWN * history.usual
+            is_new_level = has_grown or round_.has_jumped
+            history.add(round_.largest, self._mean_rate, is_new_level=is_new_level)
+            history.is_fresh = False
+
+    def _new_trial(self) -> Trial | None:
+        """Return a trial of this round's change; None if new data cannot be its cause."""
+        round_ = self._round
+        norm = max(round_.longest, round_.largest)
+        is_small = 0 < norm <= (round_.trial_norm_max or 0.0)
+        if is_small and self._has_loss_risen and math.isfinite(round_.loss):
+            return Trial(norm=norm, first_loss=round_.loss)
+        return None
 
     @property
     def failure(self) -> str | None:

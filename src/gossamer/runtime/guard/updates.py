@@ -3,8 +3,8 @@
 Parameters are compared with a *base*, to which they return if the update is dropped. The base is a
 vector that the method keeps anyway, if there is one:
 
-- the anchor of a method that exchanges fragments, which holds what it has last received;
-- a tensor of its state that `equals_parameters`, or the copy that it has just made with `copy_of`;
+- the `base` that the method passes to `Context.train`;
+- the tensor that its state names as `update_base`, or else one that `equals_parameters`;
 - else a copy of the guard's own.
 
 The inner optimizer is reset, as a copy of its state would take twice the model's memory. A
@@ -14,30 +14,25 @@ dropped gradient becomes zero. Only verdicts are on the tape, so a replay measur
 from __future__ import annotations
 
 import math
-import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.learner import LearnerState
 from gossamer.methods.base import Method
-from gossamer.methods.gasloc import GASLoC
-from gossamer.methods.streaming_diloco import StreamingDiLoCoState
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of, copy_of, temporary
+from gossamer.training.layout import blocks_of, temporary
+from gossamer.training.replica import TrainReport
 from gossamer.utils.tensors import is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
-
-_Anchored = LearnerState | StreamingDiLoCoState
 
 
 class GuardedContext(Context, Protocol):
@@ -52,7 +47,7 @@ class GuardedContext(Context, Protocol):
 
 def needs_copy(method: Method, state: MethodState) -> bool:
     """Return whether a method trains, and is not known to keep a base; for memory estimates."""
-    has_base = state.equals_parameters or isinstance(state, _Anchored) or isinstance(method, GASLoC)
+    has_base = state.equals_parameters or state.update_base or state.passes_base
     takes_gradients = method.makes_own_steps or method.applies_gradients
     return not (has_base or takes_gradients or method.moments_are_shared)
 
@@ -76,9 +71,7 @@ class UpdateGuard:
         self._parts = parts
         self._state = state
         self._judge = judge
-        self._has_anchor = isinstance(state, _Anchored)
         self._base: Tensor | None = None  # while there is training that was not checked
-        self._methods_copy: weakref.ref[Tensor] | None = None
         self._own_copy: Tensor | None = None
         self._buffers: Tensor | None = None  # at the round's start
         self._trainings = 0  # in this round
@@ -86,10 +79,10 @@ class UpdateGuard:
         self._keeps_updates = False  # the method asks for them, so it has the scratch vector anyway
         self._kept_from: Tensor | None = None  # the base of the update that lies there
 
-    def note_computed(self, work: object, args: Sequence[object], result: Any) -> None:
-        """Note the method's newest arithmetic, which may be a copy of the parameters."""
-        is_copy = work is copy_of and args[0] is self._replica.parameters
-        self._methods_copy = weakref.ref(result) if is_copy else None
+    def note_steps(self, report: TrainReport) -> None:
+        """Note steps that the method has taken."""
+        if self._judge is not None:
+            self._judge.note_steps(report)
 
     def before_gradients(self) -> None:
         """Keep the buffers, which a forward pass may change."""
@@ -98,27 +91,23 @@ class UpdateGuard:
         self._trainings += 1
         self._kept_from = None
 
-    async def before_training(self, *, in_parts: bool) -> None:
+    async def before_training(self, base: Tensor | None, *, in_parts: bool) -> None:
         """Choose the base of the steps that follow."""
         self.before_gradients()
         self._is_in_parts = in_parts
         if self._base is None:
-            self._base = self._methods_base()
+            self._base = self._declared_base() if base is None else base
         if self._base is None:
             parameters = self._replica.parameters
             if self._own_copy is None:
                 self._own_copy = torch.empty_like(parameters)
             self._base = await self._ctx.compute(self._own_copy.copy_, parameters)
 
-    def _methods_base(self) -> Tensor | None:
-        state, copy = self._state, self._methods_copy
-        self._methods_copy = None
-        if isinstance(state, _Anchored):
-            return state.anchor
-        if state.equals_parameters and self._trainings == 1:
-            start: Tensor = getattr(state, state.equals_parameters[0])
-            return start
-        return None if copy is None else copy()
+    def _declared_base(self) -> Tensor | None:
+        state, name = self._state, self._state.update_base
+        if not name and state.equals_parameters and self._trainings == 1:
+            name = state.equals_parameters[0]
+        return getattr(state, name) if name else None
 
     async def check_parameters(self) -> None:
         """Undo the training since the last check, if it is an outlier."""
@@ -151,7 +140,7 @@ class UpdateGuard:
         base = self._base
         if base is None or not self._is_in_parts:
             return
-        if to_write and self._has_anchor:  # these methods send nothing of what they overwrite
+        if to_write and self._state.update_base:  # nothing of what is overwritten is sent
             return
         if await self._verdict(self._suspects(slices, base)):
             if self._parts is not None:
