@@ -146,9 +146,10 @@ def test_a_recipes_own_addresses_are_not_ignored(gossamer: Any) -> None:
     assert not Path("run").exists()
 
 
-def test_a_file_brings_no_code(gossamer: Any) -> None:
+@pytest.mark.parametrize("later", ["seed=1", "method.name=diloco", 'method={name="diloco"}'])
+def test_a_file_brings_no_code(gossamer: Any, later: str) -> None:
     gossamer(*NEW, "recipe.toml")
-    changed = read_site_file(SITE).model_copy(update={"changes": ("method.name=own.py:Own",)})
+    changed = read_site_file(SITE).model_copy(update={"changes": ("method.name=own.py:Own", later)})
     changed.write(SITE.parent)
     assert "no code" in gossamer("start", SITE, "recipe.toml").error_line
 

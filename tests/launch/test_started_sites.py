@@ -130,6 +130,7 @@ def test_a_recipe_with_a_syncer_finishes_and_trains_on(
         log = machines.end(SITE, 0)
         assert "cannot connect" not in log and f"round {rounds} done" in log
         assert ("resumes after round 2" in log) == (rounds != 2)
+        assert "overrides the recipe: method.name=decoupled_diloco" in log
         assert "syncer 0 is done" in machines.end(COORDINATOR, 0)
     monkeypatch.setattr(site_session, "ASK_S", 0.1)
     again = gossamer("start", SITE, "recipe.toml", "--json").json

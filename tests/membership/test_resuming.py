@@ -124,7 +124,8 @@ def test_a_simulated_run_waits_for_its_newest_checkpoint(name: str) -> None:
         checkpoint_every=1,
         listener=NullListener(),
     )
-    assert result.summary["time_s"] < 150  # from round 3 it would take until 75 + 22 * 4 s
+    resumed = {e["worker"]: e["round"] for e in result.history if e["kind"] == "resumed"}
+    assert resumed[0] >= 8  # worker 1 has saved 3 rounds at most
 
 
 @pytest.mark.parametrize("has_keys", [False, True])

@@ -121,7 +121,7 @@ class SiteSession:
             severity="info",
         )
         for change in self._site.file.changes or ():
-            text = printable(f"{self._path} overrides the recipe: {change}")
+            text = f"{self._path} overrides the recipe: {printable(change)}"
             notify("setting_overridden", text, severity="info")
         self._running = asyncio.create_task(self._supervisor.run())
         tasks = [self._running, asyncio.create_task(self._pass_revocations_on())]

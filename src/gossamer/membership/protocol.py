@@ -26,8 +26,8 @@ from pydantic import (
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
+from gossamer.printing import printable
 from gossamer.settings import explain
-from gossamer.utils.shell import printable
 
 PROTOCOL = 8  # raised with each release that changes a message
 MAX_MESSAGE_BYTES = 1 << 20

@@ -749,11 +749,9 @@ class Membership:
         rounds = rounds_to_resume_from(
             workers, num_rounds=self.plan.num_rounds, in_step=not self.plan.num_syncers
         )
-        if rounds is None and self.history:
-            return  # nobody has a state: `note` says so
         self.setback = self.saved.setback(workers, rounds) if rounds else None
-        if self.setback is not None:
-            return
+        if self.setback is not None or (rounds is None and self.history):
+            return  # nobody has a state that is new enough: `note` says so
         self.saved = SavedRounds(dict(rounds or {}))
         start: Start = "seed"
         if rounds is None:

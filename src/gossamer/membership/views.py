@@ -71,8 +71,6 @@ def note_of(membership: Membership) -> str:
     if membership.is_stopping:
         note = "all processes end at their next boundary, as somebody has stopped the run"
         return note if any(record.alive for record in records) else ""
-    if membership.setback is not None:
-        return membership.setback.note()
     if membership.phase == "gathering":
         ready = [s for s in records if s.phase == "waiting" and s.attached]
         workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round
@@ -115,6 +113,8 @@ def note_of(membership: Membership) -> str:
 
 def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     """Return how many processes are ready, which are missing, and how to start without them."""
+    if membership.setback is not None:
+        return membership.setback.note()
     plan = membership.plan
     absent = [record for record in membership.awaited if record not in ready]
     names = _names([record.worker for record in absent], plan)

@@ -148,6 +148,31 @@ def test_a_running_run_goes_back_from_the_round_that_it_stops_at(
     )
 
 
+def test_a_stale_site_waits_for_one_command_and_the_newer_rounds_are_kept(
+    cluster: Callable[..., Cluster], gossamer: Command
+) -> None:
+    given = KEEPS | {"coordinator_settings": {"min_workers": 1, "start_timeout": 0}}
+    run = cluster(
+        method="gasloc", hyperparameters={"inner_steps": 2}, rounds=10**5, step_time_s=0.05, **given
+    )
+    run.start_all()
+    for worker in run.workers.values():
+        worker.wait_until("two rounds", lambda it: len(it.find("boundary")) > 2)
+    run.workers[1].kill()
+    old = max(complete(run.folder / "worker-001"))
+    run.workers[0].wait("boundary", round=old + 20)
+    run.workers[0].kill()
+    newest = max(complete(run.folder / "worker-000"))
+    run.start(1)
+    run.coordinator.wait_until("the note", lambda it: f"--to {old} " in str(it.find("waiting")))
+    assert not run.workers[1].find("boundary")
+    assert "continues" in gossamer("rollback", str(run.folder), "--to", str(old)).err
+    assert run.workers[1].wait("boundary")["round"] == old
+    run.start(0).wait("boundary")
+    (aside,) = run.folder.glob("worker-000/abandoned-*")
+    assert newest in complete(aside)
+
+
 def test_a_file_that_is_no_store_is_left_alone(tmp_path: Path, gossamer: Command) -> None:
     (file := tmp_path / "notes").touch()
     assert gossamer("rollback", str(file)).code == 2 and not file.read_bytes()

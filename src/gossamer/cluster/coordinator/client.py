@@ -74,8 +74,8 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 from gossamer.notices import notify
+from gossamer.printing import printable
 from gossamer.utils.fingerprint import canonical, fingerprint
-from gossamer.utils.shell import printable
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`

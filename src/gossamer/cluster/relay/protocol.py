@@ -30,7 +30,7 @@ from gossamer.cluster.net.revocations import host_name
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Identity, Message, Short
 from gossamer.membership.spec import DEADLINE_S, KEEPALIVE_S
-from gossamer.utils.shell import printable
+from gossamer.printing import printable
 
 RELAY, TUNNEL = "gossamer.Relay", "gossamer.Tunnel"
 FRAME_BYTES = 128 << 10  # progress shows in whole frames, and each takes time in the event loop

@@ -35,7 +35,7 @@ from gossamer.cluster.transport.wire import (
     parse_reply,
 )
 from gossamer.errors import CommError, LinkFailed, PayloadCorrupt, PayloadNotFinite, PeerLost
-from gossamer.utils.shell import printable
+from gossamer.printing import printable
 
 _log = logging.getLogger(__name__)
 

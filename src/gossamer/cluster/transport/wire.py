@@ -31,8 +31,8 @@ from torch import Tensor
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
+from gossamer.printing import printable
 from gossamer.utils.host_memory import returned_memory
-from gossamer.utils.shell import printable
 
 PROTOCOL_VERSION = 6
 HEADER_BYTES_MAX = 4096

@@ -52,11 +52,11 @@ class LossWatch:
         history.last_loss = mean
         if history.open_trial is not None:
             await self._continue_trial(history.open_trial)
-        if self._is_high and history.divergence is None and history.trial is None:
+        if self._is_high and history.divergence is None and history.open_trial is None:
             # A worker whose data suited the first weights loses by the others' training.
             history.first_loss = max(history.first_loss, await self._of_peers())
             if self._is_high and rounds_completed < self._num_rounds:
-                history.trial = trial
+                history.trial = history.trial or trial
         history.divergence = None
         if self._is_high and history.open_trial is None and not await self._is_far_below_a_peer():
             history.divergence = (

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError, PayloadCorrupt
+from gossamer.printing import printable
 from gossamer.runtime.identity.settings import is_of_transformers, settings_of
 from gossamer.runtime.identity.weights import (
     Summary,
@@ -28,7 +29,6 @@ from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout, plain_name
 from gossamer.training.tensor_kinds import dense_parts, unusual_kind
-from gossamer.utils.shell import printable
 
 SETTINGS, VALUES = "settings", "values"
 _OF_TASK = "of_task"  # which can build the model again, unlike a user's program
