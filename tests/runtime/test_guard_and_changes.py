@@ -97,6 +97,7 @@ def test_a_wild_update_during_a_trial_is_dropped(name: str) -> None:
     faults = Faults(wild_updates=(WildUpdate(worker=2, start=75, scale=3.0),))
     result = run(name, Classes(trained(), (2,)), faults=faults, rounds=9)
     assert alarms(result) == [("update_rejected", 7), ("update_rejected", 8)]
+    assert result.parameters.abs().max() < 2 * max(w.abs().max() for w in trained().values())
 
 
 def test_a_loss_that_is_high_at_all_sites_is_still_reported() -> None:
@@ -106,7 +107,14 @@ def test_a_loss_that_is_high_at_all_sites_is_still_reported() -> None:
 
 @pytest.mark.parametrize(
     ("losses", "cause"),
-    [([1.0] * 7, None), ([1.0] * 8, "fault"), ([1, 3], "fault"), ([1] * 4 + [0.9] * 4, "data")],
+    [
+        ([1.0] * 7, None),
+        ([1.0] * 8, "fault"),
+        ([1, 3], "fault"),
+        ([0.8, 1.2] * 4, None),
+        ([0.8, 1.2] * 16, "fault"),
+        ([1] * 4 + [0.9] * 4, "data"),
+    ],
 )
 def test_only_a_falling_loss_passes_a_trial(losses: list[float], cause: str | None) -> None:
     assert Trial(norm=1, first_loss=0.2, losses=losses).verdict() == cause

@@ -6,14 +6,15 @@ gets a *trial*, in which its large updates are kept and its high loss is no dive
 
 from __future__ import annotations
 
-from statistics import fmean
+import math
+from statistics import fmean, stdev
 from typing import Literal
 
 from pydantic import BaseModel
 
 RISEN = 2.0  # a factor between losses that is more than noise
-_SPANS_MAX = 8  # a span is a round, or several short ones; see `LossWatch`
-_FALLEN = 0.98  # at most, from the first half of a whole trial to the second
+_SPANS_MIN, _SPANS_MAX = 8, 32  # a span is a round, or several short ones; see `LossWatch`
+_FALLEN = 0.98  # at most, from the first half of a trial to the second
 
 
 class Trial(BaseModel):
@@ -38,11 +39,15 @@ class Trial(BaseModel):
 
     def verdict(self) -> Literal["data", "fault"] | None:
         """Return the cause of the change; None if the losses do not show it yet."""
-        losses, half = self.losses, _SPANS_MAX // 2
+        losses, half = self.losses, len(self.losses) // 2
         if losses[-1] > RISEN * self.level:
             return "fault"
         if RISEN * losses[-1] < self.level:
             return "data"
-        if len(losses) < _SPANS_MAX:
+        if len(losses) < _SPANS_MIN:
             return None
-        return "data" if fmean(losses[half:]) < _FALLEN * fmean(losses[:half]) else "fault"
+        fall = _FALLEN * fmean(losses[:half]) - fmean(losses[half:])
+        standard_error = math.hypot(stdev(losses[:half]), stdev(losses[half:])) / math.sqrt(half)
+        if abs(fall) < 3 * standard_error and len(losses) < _SPANS_MAX:
+            return None
+        return "data" if fall > 0 else "fault"
