@@ -53,7 +53,7 @@ def test_a_method_runs_with_a_codec_and_sends_about_its_bits(name: str) -> None:
     assert bool(torch.isfinite(coded.parameters).all())
     assert not torch.equal(plain(name).parameters, coded.parameters)
     before, after = plain(name).summary["bytes_by_kind"], coded.summary["bytes_by_kind"]
-    assert before.keys() == after.keys()
+    assert before.keys() == after.keys() - {"mix1_marks"}
     kinds = [kind for kind in before if kind in ENCODED]
     assert kinds
     for kind in kinds:

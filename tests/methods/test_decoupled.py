@@ -238,8 +238,8 @@ def test_bytes_are_those_of_the_documented_cost() -> None:
     merges = int(result.summary["records"]["merged_learners"]["count"])
     assert kinds["pull"] == merges * 4 * 9
     cycles = merges / 4
-    # Notes are 3 numbers of 8 bytes; scales of int4 2 bytes for each of 4 fragments.
-    assert kinds["update"] == pytest.approx(4 * cycles * (2 * layout + 4 * 24), rel=0.1)
+    # Notes are 3 or 5 numbers of 8 bytes; scales of int4 2 bytes for each of 4 fragments.
+    assert kinds["update"] == pytest.approx(4 * cycles * (2 * layout + 4 * 40), rel=0.1)
     assert kinds["fragment"] == pytest.approx(4 * cycles * (layout / 2 + 4 * 26), rel=0.1)
 
 

@@ -63,7 +63,7 @@ def choosing(choose: Callable[[gm.Context, Round], Any], **settings: Any) -> gm.
     """Return a method that averages with the partner that `choose` returns."""
 
     class Mine(gm.Method):
-        sends = gm.Sends(points=True)
+        sends = gm.Sends(points=True, differences=True)
 
         async def run(self, ctx: gm.Context, state: gm.MethodState) -> None:
             async for round_ in ctx.rounds(state):
@@ -90,7 +90,7 @@ class Idle(gm.Method):
 class SingleMessages(gm.Method):
     """Sends to the next worker, waits for the one `hop` further, and ignores failures."""
 
-    sends = gm.Sends(points=True)
+    sends = gm.Sends(points=True, differences=True)
     hop: int = -1
 
     async def run(self, ctx: gm.Context, state: gm.MethodState) -> None:
@@ -106,12 +106,13 @@ def test_the_written_method_equals_a_loop_in_plain_torch(codec: str) -> None:
     def seen(values: Tensor) -> Tensor:
         decoded = values.clone()
         if codec != "none":
-            decode_into(encoded(values, codec), codec, decoded)
+            decode_into(encoded(values - start, codec), codec, decoded)
         return decoded
 
     task = TinyMLP()
     model = task.build()
     rows = simulated(Idle(), workers=5)[0].parameters.clone()
+    start = rows[0].clone()
     for index in range(3):
         for worker, row in enumerate(rows):
             tensors = ParameterLayout.of(model).views(row)
@@ -216,6 +217,14 @@ def test_a_process_names_the_likely_cause_too(tmp_path: Path) -> None:
             loop.result(PATIENCE_S)
     advice = "Unless a machine or link has failed, probably the workers of Mine disagree"
     assert sum(advice in text for text in warned.texts("method_partners")) == 1
+
+
+def test_a_codec_on_parameters_without_an_origin_is_warned_of() -> None:
+    class Undeclared(Idle):
+        sends = gm.Sends(points=True)
+
+    (warning,) = simulated(Undeclared(codec="int8"))[1]
+    assert 'codec = "none" is safe' in warning
 
 
 def test_a_codec_that_single_messages_bypass_is_warned_of() -> None:

@@ -25,6 +25,7 @@ MAY_CHANGE = (
     "method.outer_momentum",
     "method.codec",
     "method.codec_down",
+    "method.codec_differences",
     "method.error_feedback",
     "method.norm_ratio_max",
     "method.update_guard",

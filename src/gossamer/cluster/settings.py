@@ -15,7 +15,13 @@ from gossamer.measure.settings import Measure
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
-from gossamer.migrations.defaults import as_released, former_defaults_in, with_former_defaults
+from gossamer.migrations.defaults import (
+    DIFFERENCES,
+    as_released,
+    former_defaults_in,
+    with_former_defaults,
+    without_differences,
+)
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
 from gossamer.tracking import TrackerName
@@ -221,13 +227,15 @@ class CoordinatorSettings(FoundingSettings):
                 raise ConfigError(difference)
 
     def with_former_defaults(self, fingerprint_: str) -> CoordinatorSettings:
-        """Return the settings as up to 0.3.0, if that gives a process's fingerprint."""
+        """Return the settings as in an earlier release, if that gives a process's fingerprint."""
         method = self.configuration.get("method")
         if not isinstance(method, dict):
             return self
         former = {**self.configuration, "method": as_released(method)}
         if isinstance(former.get("task"), dict):
             former["task"] = task_as_released(former["task"])
+        if fingerprint(former) != fingerprint_ and DIFFERENCES in method:
+            former = {**self.configuration, "method": without_differences(method)}
         if fingerprint(former) != fingerprint_:
             return self
         kept = with_former_defaults(self.method, former["method"])

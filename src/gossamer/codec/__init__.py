@@ -17,7 +17,15 @@ and `chunks` SparseLoCo's messages. May import `training`, `sharding` and `error
 """
 
 from gossamer.codec.base import Codec
-from gossamer.codec.payloads import PLAIN, check_codec, decode_into, decoded, encoded, is_sparse
+from gossamer.codec.payloads import (
+    PLAIN,
+    check_codec,
+    decode_into,
+    decoded,
+    encoded,
+    is_lossy,
+    is_sparse,
+)
 from gossamer.codec.registry import CODECS, codec_of
 
 __all__ = [
@@ -29,5 +37,6 @@ __all__ = [
     "decode_into",
     "decoded",
     "encoded",
+    "is_lossy",
     "is_sparse",
 ]

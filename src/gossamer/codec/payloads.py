@@ -20,6 +20,11 @@ def check_codec(name: str) -> None:
         codec_of(name)
 
 
+def is_lossy(name: str) -> bool:
+    """Return whether payloads have fewer bits than fp32."""
+    return name not in (PLAIN, "fp32")
+
+
 def is_sparse(name: str) -> bool:
     """Return whether values that are left out of a payload are decoded as 0."""
     return name != PLAIN and isinstance(codec_of(name), TopKCodec)

@@ -7,6 +7,7 @@ Averages that all members adopt (`comm.collectives`) use what a payload decodes 
 too, so that all hold the same bits. Mixes of which each worker keeps its own result (pairs,
 neighbours, meetings) move by differences of decoded values: what one end of an edge adds the other
 takes away, so the sum stays what it was, and what a codec cannot hold stays with its worker.
+Parameters are encoded as differences to a common point (`comm.points`).
 
 Error feedback is on by default only with `topk`, which would otherwise never send small values. The
 other codecs lose little, and a residual takes another vector of memory.
@@ -17,7 +18,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 
 import torch
 from torch import Tensor
@@ -88,6 +89,8 @@ def start_of(codec: str, *agreed: Tensor) -> Tensor | None:
 
 def own_coding(coding: Coding) -> Coding:
     """Return the coding that a method has passed itself, with a notice that it need not."""
+    if coding is AS_IS:
+        return coding
     notify_once(
         "old_name",
         "coding= is no longer needed: averages and mixes apply the method's `codec` themselves",
@@ -105,12 +108,21 @@ class Encoding:
         codec_down: the compression of what syncers send to workers.
         codec_across: the compression of what syncers send to each other.
         residuals: by vector, `Coding.residual`; new ones are added. None: no error feedback.
+        feeds_back_down: syncers add what an update has lost to the fragment's next one.
+        has_points: a codec gets differences of parameters, in any direction.
+        needs_origin: it does so in gossip.
+        origin: `MethodState.codec_origin` [P], from the first round on; pass it to mixes of
+            parameters. None without a codec.
     """
 
     codec: str = PLAIN
     codec_down: str = PLAIN
     codec_across: str = PLAIN
     residuals: dict[str, Tensor] | None = None
+    feeds_back_down: bool = False
+    has_points: bool = False
+    needs_origin: bool = False
+    origin: Tensor | None = None
 
     @property
     def is_exact(self) -> bool:
@@ -240,6 +252,36 @@ class EncodedVector:
         pairs = zip(parts, self.pieces, strict=True)
         payloads = [_encoded(part, codec) for part, (_, codec) in pairs]
         return payloads[0] if len(payloads) == 1 else torch.cat(payloads)
+
+    def encode_since(self, origin: Tensor) -> Tensor:
+        """Return the payload of `values - origin`. Raises as `encode` does."""
+        values = self.values
+        codec = self._block_codec
+        if codec is None or not self.goes_by_blocks:
+            return self.encode(torch.sub(values, origin, out=new_like(values)))
+        payload, room_for = codec.new_payload(values), cache(values.new_empty)
+        pairs = zip(codec.pieces_of(values), codec.pieces_of(origin), strict=True)
+        moved = (torch.sub(now, then, out=room_for(now.numel())) for now, then in pairs)
+        _drain(codec.encode_pieces(moved, values, payload), None)
+        return payload
+
+    def round_step(self, start: Tensor) -> Tensor:
+        """Return the payload of `start - values`, and set `values` to `start` minus its values."""
+        values = self.values
+        codec = self._block_codec
+        if codec is None or not self.goes_by_blocks:
+            payload = self.encode(torch.sub(start, values, out=values))
+            torch.sub(start, self.decode(payload, values), out=values)
+            return payload
+
+        def from_start(blocks: Iterable[Tensor]) -> Iterator[Tensor]:
+            for first, block in zip(codec.pieces_of(start), blocks, strict=True):
+                yield torch.sub(first, block, out=block)
+
+        payload = codec.new_payload(values)
+        steps = from_start(codec.pieces_of(values))
+        _drain(from_start(codec.encode_pieces(steps, values, payload, rounds=True)), None)
+        return payload
 
     def decode(self, payload: Tensor, into: Tensor | None = None) -> Tensor:
         """Return the values [n] of a payload made here, or of a peer's for `read` to check.

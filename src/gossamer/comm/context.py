@@ -52,6 +52,10 @@ class Round:
         return Tag(kind, self.index, step=step, attempt=attempt, epoch=self.members.epoch)
 
 
+OPTIONAL = {"optional": True}
+"""Marks a field of a state that is neither stored nor sent while it is None or empty."""
+
+
 @dataclass(kw_only=True)
 class MethodState:
     """The state that a method needs to resume after a restart, besides the replica itself.
@@ -63,6 +67,7 @@ class MethodState:
         residuals: what this worker's encoded payloads have lost so far, by vector, where there is
             error feedback (see `comm.coding`). The worker's own: a joiner's start at zero.
         residual: the same in one vector, for methods that pass a `Coding` of their own.
+        codec_origin: the point to which gossip encodes differences; see `comm.points`.
 
     Attributes:
         equals_parameters: names of the tensors that hold the replica's parameters at every
@@ -84,6 +89,7 @@ class MethodState:
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
     residual: Tensor | None = field(default=None, metadata={"own": True})
+    codec_origin: Tensor | None = field(default=None, metadata=OPTIONAL)
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

@@ -96,17 +96,22 @@ class Meetings:
         """Wait until the steps before this meeting's time are done. In the order of `mine`."""
         await self._steps.reach(self._after[self._held.value])
 
-    async def swap(self, meeting: Meeting, values: Tensor) -> Tensor | None:
+    async def swap(
+        self, meeting: Meeting, values: Tensor, origin: Tensor | None = None
+    ) -> Tensor | None:
         """Exchange vectors with the partner and return its vector; None if the exchange failed.
 
         It fails for both ends or for neither. For the result with a codec see `PeerView.of_peer`.
 
         Args:
             values: mine, contiguous; not written to meanwhile.
+            origin: see `PeerView`.
 
         Raises `NonFiniteError` where `values` are not finite; nothing was sent.
         """
-        mine = await self._ctx.compute(PeerView, self._ctx, self._kind, values, coding=self._coding)
+        mine = await self._ctx.compute(
+            PeerView, self._ctx, self._kind, values, coding=self._coding, origin=origin
+        )
         partner = meeting.partner_of(self._ctx.worker)
         if partner not in self._present:
             self._ctx.record("skipped_meetings", 1.0)

@@ -131,6 +131,7 @@ async def mix_neighbours(
     traffic: Traffic = PAYLOAD,
     exact: bool = False,
     coding: Coding | None = None,
+    origin: Tensor | None = None,
 ) -> tuple[int, ...]:
     """`x_i <- x_i + sum_j W_ij (x_j - x_i)` in place over the neighbours whose edge held.
 
@@ -144,7 +145,7 @@ async def mix_neighbours(
             `MixingGraph.neighbours`.
         step: position in the round, where a round has several.
         traffic, exact: see `traffic_of`.
-        coding: see `PeerView`.
+        coding, origin: see `PeerView`.
 
     Returns:
         The peers that were mixed with.
@@ -152,7 +153,9 @@ async def mix_neighbours(
     Raises `NonFiniteError` where this worker's own values are not finite; nothing was sent.
     """
     traffic = traffic_of(traffic, exact=exact)
-    mine = await ctx.compute(PeerView, ctx, kind, values, traffic=traffic, coding=coding)
+    mine = await ctx.compute(
+        PeerView, ctx, kind, values, traffic=traffic, coding=coding, origin=origin
+    )
     peers = [peer for peer, _ in neighbours]
     tag = round_.tag(kind, step=step)
     received = await exchange(ctx, tag, mine, peers)

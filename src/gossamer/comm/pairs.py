@@ -33,6 +33,7 @@ async def average_pair(
     *,
     parts: int = 1,
     coding: Coding | None = None,
+    origin: Tensor | None = None,
 ) -> bool:
     """Average `values` with `partner`'s in place; on any failure both keep their own.
 
@@ -46,11 +47,11 @@ async def average_pair(
         kind: what the bytes are for, in the ledger; the same at both ends.
         partner: a worker that names this one as its partner too; see `random_partner`.
         parts: see `PeerView`.
-        coding: see `PeerView`.
+        coding, origin: see `PeerView`.
     """
     if partner is None:
         return True
-    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding, origin=origin)
     theirs = await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.accept)
     if theirs is None:
         return False
@@ -67,6 +68,7 @@ async def partners_values(
     *,
     parts: int = 1,
     coding: Coding | None = None,
+    origin: Tensor | None = None,
 ) -> Tensor | None:
     """Exchange values with `partner` and return the partner's; None if the exchange failed.
 
@@ -74,7 +76,7 @@ async def partners_values(
     follows when nobody reads `values` any longer, and they need no copy. For the result with a
     codec see `PeerView.of_peer`.
     """
-    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding, origin=origin)
     return await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.of_peer)
 
 

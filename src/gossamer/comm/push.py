@@ -22,6 +22,7 @@ async def push_shares(
     *,
     step: int = 0,
     coding: Coding | None = None,
+    origin: Tensor | None = None,
 ) -> None:
     """Keep an equal share of `mass`, push one along each outgoing arc, and add those received.
 
@@ -35,10 +36,16 @@ async def push_shares(
         arcs: (from, to), all of this step, the same on all workers.
         step: position in the round, where a round has several.
         coding: see `PeerView`.
+        origin: see `PeerView`; without the weight, by which it is scaled.
 
     Raises `NonFiniteError` where `mass` is not finite, or more than the codec can hold; nothing was
     sent.
     """
+    if origin is not None:  # push-sum is linear, so it can mix the distances from the origin
+        await ctx.compute(_add_weighted_, mass, origin, -1)
+        await push_shares(ctx, round_, kind, mass, arcs, step=step, coding=coding)
+        await ctx.compute(_add_weighted_, mass, origin, 1)
+        return
     receivers = [b for a, b in arcs if a == ctx.worker]
     senders = [a for a, b in arcs if b == ctx.worker]
     tag = round_.tag(kind, step=step)
@@ -71,3 +78,8 @@ async def push_shares(
                 ctx.note_exchange(sent, peer, held=False, cause=error)
             else:
                 ctx.note_exchange(sent, peer, held=True)
+
+
+def _add_weighted_(mass: Tensor, origin: Tensor, sign: int) -> None:
+    if not mass.is_meta:
+        mass[:-1].add_(origin, alpha=sign * float(mass[-1:].sum()))

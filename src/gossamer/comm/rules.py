@@ -24,6 +24,7 @@ class Rules:
         overlaps_slow_links: GASLoC exchanges over a slow link during training.
         pairs_in_one_phase: two workers average in one phase, where that gives the same bits.
         long_plain_segments: an average without a codec has fewer, longer segments.
+        encodes_differences: a codec gets differences of parameters, and a joiner exact ones.
     """
 
     estimates_tokens: bool = True
@@ -35,3 +36,4 @@ class Rules:
     overlaps_slow_links: bool = True
     pairs_in_one_phase: bool = True
     long_plain_segments: bool = True
+    encodes_differences: bool = True

@@ -53,6 +53,8 @@ class PeerView:
         traffic: the traffic class in which the payload is to go.
         is_bounded: `norm_ratio_max` holds for them; not for what is counted or measured.
         coding: overrides the method's codec.
+        origin: [n], the same at both ends; the codec gets the difference to it. For parameters
+            pass `ctx.encoding.origin`, which is the default for `ctx.replica.parameters` itself.
 
     Attributes:
         payload: what to send, in `traffic`.
@@ -71,6 +73,7 @@ class PeerView:
         traffic: Traffic = PAYLOAD,
         is_bounded: bool = True,
         coding: Coding | None = None,
+        origin: Tensor | None = None,
     ) -> None:
         if coding is not None:  # what a mix cannot encode stays with its worker: no residual
             coding = own_coding(Coding(coding.codec, coding.parts, coding.exact_tail))
@@ -78,31 +81,41 @@ class PeerView:
             coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
         self.traffic = traffic
         self._vector = coding.of(values)
+        if origin is None and ctx.encoding.origin is not None and values is ctx.replica.parameters:
+            origin = ctx.encoding.origin
+        self._origin = origin = origin if self._vector.pieces and not values.is_meta else None
         self._norm_ratio_max = ctx.norm_ratio_max if is_bounded else None
         is_long_and_encoded = bool(self._vector.pieces) and self._vector.goes_by_blocks
         self._stays_encoded = is_long_and_encoded and self._norm_ratio_max is None
         if not is_long_and_encoded:  # else the codec checks each block
             check_finite(ctx, values, f"{kind} vector")
         with encoding_errors(ctx, kind):
-            self.payload = self._vector.encode(values)
+            vector = self._vector
+            self.payload = vector.encode(values) if origin is None else vector.encode_since(origin)
         self._decoded = None if self._stays_encoded else self._vector.decode(self.payload)
 
     @property
     def decoded(self) -> Tensor:
-        """Return the values as all see them; a long vector is decoded when this is first read."""
+        """Return the values, less any origin, as all see them; a long vector is decoded now."""
         if self._decoded is None:
             self._decoded = self._vector.decode(self.payload)
         return self._decoded
 
     def decode(self, payload: Tensor) -> Tensor:
-        """Return a peer's values [n] as all see them. Raises `PayloadCorrupt`."""
+        """Return a peer's values [n], as `decoded` has the own. Raises `PayloadCorrupt`."""
         theirs = self._vector.read(payload)
-        check_norms(self.decoded, theirs, self._norm_ratio_max)
+        if self._origin is None or self._norm_ratio_max is None:
+            check_norms(self.decoded, theirs, self._norm_ratio_max)
+        else:
+            check_norms(self.decoded + self._origin, theirs + self._origin, self._norm_ratio_max)
         return theirs
 
     def kept(self) -> Tensor | None:
         """Return the error of the encoding [n]; None where nothing is encoded."""
-        return self._vector.values - self.decoded if self._vector.pieces else None
+        if not self._vector.pieces:
+            return None
+        values = self._vector.values
+        return (values if self._origin is None else values - self._origin) - self.decoded
 
     def of_peer(self, payload: Tensor) -> Tensor:
         """Return a peer's values as this worker's own plus the difference of the decoded payloads.

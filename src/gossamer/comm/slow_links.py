@@ -246,7 +246,10 @@ class TimedMix:
         if edge is None or edge.slices is None:
             return
         mine = await ctx.compute(gather, point, edge.slices)
-        theirs = await self._swap_timed(peer, edge, await ctx.compute(PeerView, ctx, "mix", mine))
+        if (origin := ctx.encoding.origin) is not None:
+            origin = await ctx.compute(gather, origin, edge.slices)
+        view = await ctx.compute(PeerView, ctx, "mix", mine, origin=origin)
+        theirs = await self._swap_timed(peer, edge, view)
         if theirs is None:
             return
         degree = await self._slow_degree()

@@ -93,7 +93,16 @@ def _memory_of(tensor: Tensor) -> int:
 
 def _fields(state: MethodState) -> dict[str, Any]:
     shared = (f for f in dataclasses.fields(state) if f.name != _OWN and "own" not in f.metadata)
-    return {f.name: getattr(state, f.name) for f in shared}
+    values = ((f, getattr(state, f.name)) for f in shared)
+    return {
+        f.name: v for f, v in values if "optional" not in f.metadata or isinstance(v, Tensor) or v
+    }
+
+
+def has_optional_fields(state: MethodState) -> bool:
+    """Return whether a state uses a field that is `OPTIONAL`."""
+    used = _fields(state)
+    return any("optional" in f.metadata and f.name in used for f in dataclasses.fields(state))
 
 
 def with_tensors(kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, Any]) -> S:

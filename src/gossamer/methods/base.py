@@ -13,13 +13,14 @@ from typing import Any, ClassVar, TypeVar
 from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
 
-from gossamer.codec import PLAIN, check_codec, is_sparse
+from gossamer.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.manifest import Writing
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
+from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.notices import notify_once
 from gossamer.settings import Settings
 from gossamer.training.layout import ParameterLayout
@@ -50,12 +51,14 @@ class Sends:
             fed back.
         codec_down: the codec of what syncers send to workers.
         across: what syncers send to each other is encoded in place of what workers send.
+        differences: the method's mixes of parameters have an `origin`, so it needs no warning.
     """
 
     points: bool = False
     averages: bool = False
     codec_down: str = PLAIN
     across: bool = False
+    differences: bool = False
 
 
 class Method(Settings):
@@ -88,6 +91,12 @@ class Method(Settings):
         None,
         description="add the compression error to the data that is sent next; if unset: "
         "only with topk; needs a small outer_momentum",
+    )
+    codec_differences: bool | None = Field(
+        None,
+        description="a codec compresses differences of the parameters; false: the parameters "
+        "themselves, which loses small updates; if unset: true, except in a run that was begun "
+        "with such a codec before 0.5.0",
     )
 
     update_guard: bool | None = Field(
@@ -123,7 +132,7 @@ class Method(Settings):
         if self.sends is not None:
             check_codec(self.sends.codec_down)
         if self.codec == PLAIN:
-            if self.error_feedback:
+            if self.error_feedback and (self.sends or Sends()).codec_down == PLAIN:
                 raise ValueError("error_feedback: needs a codec, as nothing is lost without one")
             return self
         if self.sends is None and not self.is_built_in:
@@ -160,6 +169,11 @@ class Method(Settings):
         return type(self).__module__.startswith("gossamer.")
 
     @property
+    def has_own_loop(self) -> bool:
+        """Return whether `run` is a user's own, and not inherited from one of Gossamer's."""
+        return not type(self).run.__module__.startswith("gossamer.")
+
+    @property
     def bounds_norms(self) -> bool:
         """Return whether the method's mixes apply `norm_ratio_max`."""
         return not self.num_syncers
@@ -176,15 +190,74 @@ class Method(Settings):
         """
         fields = type(self).model_fields
         unused = {name for name in self.since_later if getattr(self, name) == fields[name].default}
-        return {"name": self.name, **self.model_dump(mode="json", exclude=unused)}
+        if self.codec_differences is not False:
+            unused.add(DIFFERENCES)
+        settings = {"name": self.name, **self.model_dump(mode="json", exclude=unused)}
+        # Stored runs without this key have the former rule.
+        if compresses_weights(settings) and settings.pop(DIFFERENCES, True):
+            settings[DIFFERENCES] = True
+        return settings
 
     def encoding(self, state: MethodState) -> Encoding:
         """Return the encoding of payloads for a process that starts or resumes from `state`."""
         sends = self.sends or Sends()
-        wanted = is_sparse(self.codec) if self.error_feedback is None else self.error_feedback
-        residuals = state.residuals if wanted and sends.averages else None
+        residuals = state.residuals if self._feeds_back(self.codec) and sends.averages else None
         codec, across = (PLAIN, self.codec) if sends.across else (self.codec, PLAIN)
-        return Encoding(codec, sends.codec_down, across, residuals)
+        return Encoding(
+            codec,
+            sends.codec_down,
+            across,
+            residuals,
+            # Syncers that hold copies would have different errors after a crash.
+            feeds_back_down=self._feeds_back(sends.codec_down) and not sends.across,
+            has_points=self._compresses_points and self.codec_differences is not False,
+            needs_origin=self.compresses and self.gossips_points,
+        )
+
+    @property
+    def _compresses_points(self) -> bool:
+        sends = self.sends or Sends()
+        return (self.compresses and sends.points) or is_lossy(sends.codec_down)
+
+    def _feeds_back(self, codec: str) -> bool:
+        wanted = is_sparse(codec) if self.error_feedback is None else self.error_feedback
+        return wanted and codec != PLAIN
+
+    @property
+    def gossips_points(self) -> bool:
+        """Return whether parameters are mixed with a few peers; see `gossamer.comm.points`."""
+        return self.sends is not None and self.sends.points
+
+    def codec_risk(self) -> str | None:
+        """Return a warning if a codec may lose what is learned, with a codec that is safe."""
+        sends = self.sends or Sends()
+        if self._compresses_points and self.codec_differences is False:
+            return (
+                "this run's codec rounds the weights themselves, as it did up to release 0.4.0, so "
+                "small updates are lost, above all in fine-tuning. For the correction, resume the "
+                "run with `--set method.codec_differences=true`, or with `codec_differences=True` "
+                "among the method's settings"
+            )
+        if sends.across and is_sparse(sends.codec_down):
+            return (
+                f"codec_down = {sends.codec_down!r}: syncers that divide the learners lose the "
+                f'values that it leaves out. "int8" and "none" are safe'
+            )
+        if not self.compresses or not self.gossips_points:
+            return None
+        if self.has_own_loop and not sends.differences:
+            return (
+                f"codec = {self.codec!r} may round away small updates of {self.name}, which sends "
+                f'parameters. codec = "none" is safe. Or pass `origin=ctx.encoding.origin` to its '
+                f"gossip of parameters, and declare `gm.Sends(points=True, differences=True)`"
+            )
+        if codec_of(self.codec).num_bytes(1024) < 1024:
+            return (
+                f"codec = {self.codec!r}: the gossip of {self.name} encodes how far the parameters "
+                f"have moved in the whole run, so with fewer than 8 bits the workers of a long run "
+                f'stay apart. "int8" is safe'
+            )
+        return None
 
     def new_residual(self, replica: Replica, parts: int = 1) -> Tensor | None:
         """Return the start of `MethodState.residual`, [parts P]; None without error feedback."""
@@ -320,7 +393,7 @@ class Method(Settings):
     @property
     def compresses(self) -> bool:
         """Return whether the codec sends fewer bits than fp32 has."""
-        return self.codec not in (PLAIN, "fp32")
+        return is_lossy(self.codec)
 
     @property
     def sparsifies(self) -> bool:
@@ -331,14 +404,14 @@ class Method(Settings):
     def rounded_for_joiners(self) -> dict[str, Writing]:
         """Return the tensors that a joiner gets with fewer bits, as patterns of their names.
 
-        Those are the ones that differ between workers: optimizer state, and with a codec parameters
-        and state where workers mix without ever agreeing.
+        Those are the ones that differ between workers: optimizer state, and with a codec the outer
+        momentum where workers mix without ever agreeing.
         """
         own: dict[str, Writing] = {}
         if not self.moments_are_shared:
             own["moments.*"] = "log8" if self.compresses else "bf16"
         if self.compresses and self.sends and self.sends.points and not self.sends.averages:
-            own |= {"parameters": "bf16", "state.*": "bf16"}
+            own |= {"state.momentum": "bf16"}
         return own
 
 

@@ -39,7 +39,8 @@ Departures  The above is the rule where `due_steps` is set. If it is unset, a me
             the paper uses running averages. Each learner does `train.rounds` cycles of its own; in
             the paper all end together, when the syncer has done T steps (here: `train.tokens`). A
             merge has fewer than K learners where fewer are there, or answer within the deadline.
-            Buffers are each learner's.
+            Buffers are each learner's. `codec_down` encodes the outer step, which the syncer takes
+            as it is decoded (`gossamer.comm.syncers.downlink`).
 
 Syncers     one, or several that divide the fragments. Or, as in the paper, one at each learner's
             site: `syncers` = M, `syncers_divide` = "learners", `codec` = "int4". They all-reduce
@@ -341,8 +342,9 @@ class DecoupledDiLoCo(OuterMethod):
             part = pulled.part
             deltas = await syncer.outer_gradients(pulled)
             agree = partial(syncer.shards.agree, part)
-            merged = await ctx.compute(self._commit, state, part, deltas, agree)
-            del deltas  # before the next answers take up memory
+            commit = partial(self._commit, state, part, deltas, agree)
+            merged = await ctx.compute(syncer.merge, part, commit)
+            del deltas, commit  # before the next answers take up memory
             if syncer.conclude(pulled, merged):
                 await syncer.save(part)  # before the broadcast, so that no merge is undone
                 await syncer.broadcast(part)

@@ -44,7 +44,7 @@ Cost        sent per worker and round, in P values: Mix1 global 2 (M-1)/M overla
             overlapped; Mix2 the same, blocking, times the subset's share; mix_momentum doubles
             Mix1; a trigger adds at most 32 KiB per peer of the group
             extra memory: 2 P (z, v), P for x while training, and P for a partner's vector in Mix2
-            (Delta lies where the gradient was)
+            (Delta lies where the gradient was); with a codec P more (`gossamer.comm.points`)
 
 Fails       a failed pair keeps its own values; a global mix averages the survivors and those whose
             links failed keep their own (both matrices stay doubly stochastic, so the mean is
@@ -66,6 +66,7 @@ from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
+from gossamer.comm.points import average_points
 from gossamer.comm.predictions import group_js_distance
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
@@ -161,6 +162,10 @@ class FactoredGossip(OuterMethod):
     def sends(self) -> Sends:
         return Sends(points=self.mix1 != "none", averages="global" in (self.mix1, self.mix2))
 
+    @property
+    def gossips_points(self) -> bool:
+        return self.mix1 == "pair"
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 2.25
 
@@ -200,13 +205,13 @@ class FactoredGossip(OuterMethod):
         """Return Mix1(z) with full weight; z itself if there is nobody to mix with."""
         point = state.point
         if self.mix1 == "global":
-            base = new_like(point)
-            await average_survivors(ctx, round_, "mix1", point, out=base)
-            return base
+            return await average_points(ctx, round_, "mix1", point, state)
         partner = self._partner(ctx, round_, "mix1") if self.mix1 == "pair" else None
         if partner is None:
             return point
-        theirs = await partners_values(ctx, round_, "mix1", point, partner)
+        theirs = await partners_values(
+            ctx, round_, "mix1", point, partner, origin=ctx.encoding.origin
+        )
         if theirs is None:
             return point
         await ctx.compute(average_, theirs, point)

@@ -44,7 +44,8 @@ Reduces to  diloco          complete graph
 
 Cost        sent per worker and round: P values to each neighbour, blocking; 32 M bytes of news
             ("by_time": 56 bytes more; over a slow link P / 8 to P values for all peers together)
-            extra memory: P (v), and P during a round, P more per neighbour while mixing
+            extra memory: P (v), and P during a round, P more per neighbour while mixing; with a
+            codec P more (`gossamer.comm.points`)
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
             nothing is retried. A slow peer is waited for. A group of workers that is cut off

@@ -11,6 +11,11 @@ M = TypeVar("M")
 
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
+DIFFERENCES = "codec_differences"  # false up to 0.4.0; see `Method.identity`
+_GOSSIP = (
+    "a2cid2", "ad_psgd", "dadam", "dsgd", "factored_gossip", "gasloc", "gasloc_accelerated",
+    "gasloc_first", "local_dadam", "noloco", "sgp", "slowmo",
+)  # fmt: skip
 
 WITHOUT_GUARD = {"update_history": {"is_off": True}}
 """What a checkpoint of 0.3.0 or earlier lacks: its run continues without the update guard."""
@@ -21,11 +26,30 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int]:
     stored = stored or {}
     if (stored.get("name"), stored.get("local_steps")) == ("gasloc", "by_time"):
         stored = {_OVERLAPS: False, **stored}  # see `GASLoC.identity`
-    return {name: value for name, value in _FORMER.items() if stored.get(name) == value}
+    if compresses_weights(stored):
+        stored = {DIFFERENCES: False, **stored}
+    former = _FORMER | {DIFFERENCES: False}
+    return {name: value for name, value in former.items() if stored.get(name) == value}
+
+
+def compresses_weights(method: Mapping[str, Any]) -> bool:
+    """Return whether a method's settings had a codec round the weights, up to 0.4.0."""
+    name, codec = method.get("name"), "none"
+    if name == "decoupled_diloco":
+        codec = method.get("codec_down", codec)
+    elif name in _GOSSIP and method.get("mix1") != "none" and method.get("base") != "local":
+        codec = method.get("codec", codec)
+    return codec not in ("none", "fp32")
+
+
+def without_differences(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a method's settings as the same command gave them in 0.4.0."""
+    return {name: value for name, value in method.items() if name != DIFFERENCES}
 
 
 def as_released(method: Mapping[str, Any]) -> dict[str, Any]:
     """Return a method's settings as the same command gave them up to 0.3.0."""
+    method = without_differences(method)
     unset = {name: value for name, value in _FORMER.items() if method.get(name, value) is None}
     return {name: value for name, value in method.items() if name != _OVERLAPS} | unset
 

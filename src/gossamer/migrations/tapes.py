@@ -28,11 +28,21 @@ _UNTIL_0_3_0: dict[str, Any] = {
     "pairs_in_one_phase": False,
     "long_plain_segments": False,
 }
+_UNTIL_0_4_0: dict[str, Any] = {
+    "encodes_differences": False,
+}
 
 
 def rules_of(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of `gossamer.comm.rules.Rules`, from a tape's line about a part."""
-    return {name: part.get(name, former) for name, former in (_UNTIL_0_2_0 | _UNTIL_0_3_0).items()}
+    before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0
+    return {name: part.get(name, former) for name, former in before.items()}
+
+
+def formerly_rounded(method: Any) -> dict[str, Any]:
+    """Return the tensors that a gossip method's joiner also got with fewer bits, up to 0.4.0."""
+    is_gossip = method.sends and method.sends.points and not method.sends.averages
+    return {"parameters": "bf16", "state.*": "bf16"} if method.compresses and is_gossip else {}
 
 
 def with_views_moved(events: Iterable[E]) -> Iterator[E]:

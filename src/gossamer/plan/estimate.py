@@ -382,6 +382,8 @@ def _replica_bytes(question: Question, method: Method) -> dict[str, float]:
     model = question.model()
     layout = model.layout
     training = Training(workers=question.num_sites)
+    if question.payload_dtype != "fp64" and method.sends is not None:
+        method = method.model_copy(update={"codec": question.payload_dtype})
     unknown: dict[str, int | None] = {"cpu": None, "cuda": None}
     plan = plan_memory(layout, training, torch.device("cuda"), method=method, free=unknown)
     scale = model.num_parameters / layout.numel

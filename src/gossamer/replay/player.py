@@ -18,6 +18,7 @@ from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
 from gossamer.methods.gasloc_first import with_blocking_links
+from gossamer.migrations.tapes import formerly_rounded
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.tapes import Reader, TapedPart
@@ -324,6 +325,8 @@ class Player:
             completed = number = state.rounds_completed
             if (self.peer_id, generation, completed) in kept.given:
                 rounded = self._job.method.rounded_for_joiners
+                if not self.part.rules.encodes_differences:
+                    rounded = rounded | formerly_rounded(self._job.method)
                 donation = pack(self.replica, state, self._job.moments, rounded=rounded)
                 kept.donations[self.peer_id, generation, completed] = ctx, donation
         else:

@@ -10,10 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gossamer.comm.context import Outgoing
+from gossamer.comm.points import ORIGIN
 from gossamer.comm.tags import STATE_KINDS
 from gossamer.errors import CommError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut
 from gossamer.methods.base import Method
 from gossamer.notices import Notify
+
+_SENT_EXACTLY = (*STATE_KINDS, ORIGIN, "mix1")  # by Gossamer itself; see `comm.points`
 
 AGREED_PARTNERS = (
     "`ctx.rng` differs between workers; choose partners with `gm.random_partner` or "
@@ -71,7 +74,7 @@ class MethodAdvice:
     def check_encoded(self, message: Outgoing) -> None:
         """Warn if a payload is sent as it is, although the method has a codec."""
         is_plain = message.traffic.is_encoded and message.payload.dtype.is_floating_point
-        if is_plain and not self._method.is_built_in and message.tag.kind not in STATE_KINDS:
+        if is_plain and not self._method.is_built_in and message.tag.kind not in _SENT_EXACTLY:
             self._warn_once(
                 "codec",
                 f"{self._method.name} sends {message.tag.kind!r} without its codec "

@@ -33,6 +33,7 @@ from gossamer.comm.checks import ShapeCheck, checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
@@ -702,4 +703,9 @@ class _Rounds:
         await self._ctx.checkpoint(self._state)
         if self._state.rounds_completed >= self._ctx.num_rounds:
             raise StopAsyncIteration
-        return self._ctx.planned_round(self._state.rounds_completed)
+        ctx, state = self._ctx, self._state
+        round_ = ctx.planned_round(state.rounds_completed)
+        await prepare_differences(ctx, round_, state)
+        if ctx.encoding.origin is not state.codec_origin:
+            ctx.encoding = replace(ctx.encoding, origin=state.codec_origin)
+        return round_

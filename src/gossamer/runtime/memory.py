@@ -140,6 +140,8 @@ def plan_memory(
     size = layout.numel * layout.dtype.itemsize
     moments = round(size * _moments_per_value(training))
     state = _state_bytes(method.init, layout)
+    if method.compresses and method.sends is not None and method.sends.points:
+        state += size  # the point to which differences are encoded
     sure = {
         "parameters": num_workers * size,
         "frozen parameters": layout.frozen_bytes * (num_workers if in_processes else 1),
@@ -183,7 +185,8 @@ def _codec_vectors(method: Method) -> float:
 
 def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int) -> int:
     """Return the bytes of the state of a syncer that holds the whole model."""
-    return _state_bytes(lambda replica: method.init_syncer(replica, num_workers), layout)
+    errors = method.encoding(MethodState()).feeds_back_down * layout.numel * layout.dtype.itemsize
+    return errors + _state_bytes(lambda replica: method.init_syncer(replica, num_workers), layout)
 
 
 def _state_bytes(init: Callable[[Replica], MethodState], layout: ParameterLayout) -> int:

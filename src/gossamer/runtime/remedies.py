@@ -17,7 +17,6 @@ EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "s
 _WAITING = 0.2  # of the training time, in a run that fits: goodput is above 80 %
 _LOAD = 0.45  # of a round, for which a syncer's links are busy in a run that fits
 _CODECS = ("bf16", "int8", "int4")  # the mildest first
-_POINT_CODECS = _CODECS[:2]  # parameters need more bits than their changes
 
 
 class Exchange(NamedTuple):
@@ -150,11 +149,12 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
     present = {"codec": method.codec, "codec_down": _codec_down(method)}
     has_down = hasattr(method, "codec_down") and not _is_across(method)
     encoded = []
-    for codec in () if method.sends is None else _POINT_CODECS if method.sends.points else _CODECS:
+    for codec in () if method.sends is None else _CODECS:
+        if method.model_copy(update={"codec": codec}).codec_risk():
+            continue
         new = {**present, "codec": smaller(method.codec, codec)}
         if has_down:
-            down = codec if codec in _POINT_CODECS else _POINT_CODECS[-1]
-            new["codec_down"] = smaller(present["codec_down"], down)
+            new["codec_down"] = smaller(present["codec_down"], codec)
         factor = excess(*new.values())
         if factor < 0.9 * excess(*present.values()):
             changed = [f"{key}={value}" for key, value in new.items() if value != present[key]]

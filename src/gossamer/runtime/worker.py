@@ -124,6 +124,9 @@ class Worker(Participant):
         split_residual(self._method, state, self._replica.layout)
         self._ctx.encoding = self._method.encoding(state)
         method = self._method
+        risk = method.codec_risk()
+        if risk and self.peer_id in self._log.planned(state.rounds_completed).workers[:1]:
+            self._ctx.warn_once("codec_risk", risk)
         if waits_for_slow_links(method):
             method = with_blocking_links(method)
         with self._guarding(self._ctx, state):

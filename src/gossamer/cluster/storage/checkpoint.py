@@ -40,6 +40,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     S,
     below,
+    has_optional_fields,
     kept_of,
     moments_of,
     progress_of,
@@ -81,7 +82,8 @@ SCHEMA_VERSION = 1
 SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
 KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1 would lose
 USER_VERSION = 4  # of a worker's with the user's state, likewise
-VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION, USER_VERSION)
+CODEC_VERSION = 5  # of a state with the optional fields of a codec's differences
+VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION)
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
@@ -116,6 +118,8 @@ class Snapshot(NamedTuple):
         }
         if replica.kept:
             document["schema_version"] = KEPT_VERSION
+        if has_optional_fields(state):
+            document["schema_version"] = CODEC_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
@@ -129,7 +133,8 @@ class Snapshot(NamedTuple):
         """Return a worker's snapshot with the states of `gm.join(state=...)`, if there are any."""
         if not states:
             return self
-        document = self.document | {"schema_version": USER_VERSION}
+        version = max(USER_VERSION, self.document.get("schema_version", 0))
+        document = self.document | {"schema_version": version}
         return self._replace(document=document, parts={USER_FILE: user_tensors(states)})
 
 
@@ -423,7 +428,7 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
-    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION)
+    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -525,7 +530,7 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
-    versions = (SCHEMA_VERSION, SHARE_VERSION)
+    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION)
 
     def save(
         self,
@@ -558,6 +563,8 @@ class SyncerCheckpoints(Checkpoints):
         document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
         if share is not None and not share.is_whole:
             document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
+        if has_optional_fields(state):
+            document["schema_version"] = CODEC_VERSION
         self.write(Snapshot(number, tensors, document, files))
         return number
 

@@ -8,9 +8,11 @@ from typing import ClassVar, NamedTuple
 
 from torch import Tensor
 
-from gossamer.comm.context import MethodState
+from gossamer.comm.context import OPTIONAL, MethodState
+from gossamer.comm.syncers.downlink import KINDS, StepReceiver, sends_steps
 from gossamer.comm.syncers.letters import (
     COUNTS,
+    Letter,
     LetterContext,
     newest,
     newest_vector,
@@ -53,6 +55,7 @@ class LearnerState(MethodState):
         owed: by fragment, the `_Pull` that is still to be answered.
         sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
         carried: by fragment, the steps that were kept when its last update came.
+        lacking: by fragment, the global step of an update for which exact values are needed.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -74,6 +77,7 @@ class LearnerState(MethodState):
     owed: dict[str, list[int]] = field(default_factory=dict)
     sent: dict[str, list[float]] = field(default_factory=dict)
     carried: dict[str, int] = field(default_factory=dict)
+    lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
 
 
 class _Pull(NamedTuple):
@@ -119,6 +123,7 @@ class LearnerFragments:
             for p in state.sent:
                 state.residuals.pop(_SENT + p, None)
             state.owed, state.sent, state.carried = {}, {}, {}
+            state.lacking = {}
         if state.owner != ctx.worker:  # a donor's state: the donor reports that work
             state.owner = ctx.worker
             state.steps.zero_()
@@ -204,29 +209,46 @@ class LearnerFragments:
         ctx = self.ctx
         state = self.state
         own = in_charge(ctx, ctx.worker) if self.rule.beside else None
+        syncers = [self._syncers_of(part)[0] if own is None else own for part in self.fragments]
+        if sends_steps(ctx):
+            await self._receive_steps(StepReceiver(ctx, state), syncers)
+            return
         for part, pulled in zip(self.fragments, state.pulled.tolist(), strict=True):
             p = part.index
             if self._is_early(p, pulled):
                 continue
-            syncer = ctx.syncers[p % len(ctx.syncers)] if own is None else own
             update = await newest_vector(
-                ctx, syncer, "update", numbers=3, like=self.likes[p], part=p
+                ctx, syncers[p], "update", numbers=3, like=self.likes[p], part=p
             )
-            if update is None:
+            if update is not None:
+                await self._apply(part, update)
+
+    async def _receive_steps(self, steps: StepReceiver, syncers: list[int]) -> None:
+        """Do as `_receive`, where updates are encoded steps."""
+        # Sorted, a fragment's exact values come before the step that may follow from them.
+        for syncer, kind, p in sorted(self.ctx.arrived()):
+            if kind not in KINDS or p >= len(syncers) or syncer != syncers[p]:
                 continue
-            state.heard[p] = update.step
-            state.pulled[p] = -1
-            note = UpdateNote(*update.note)
-            if note.version <= int(state.versions[p]):
-                continue
-            # What was merged before the first pull came from an earlier process of this learner.
-            is_mine = 0 <= int(state.asked[p]) <= note.merged_in
-            is_new = note.merged_in > int(state.versions[p])
-            await ctx.refresh_parameters(part.slices, to_write=True)
-            await self._update(
-                part, update.payload, note.merged_tokens if is_mine and is_new else 0
-            )
-            state.versions[p] = note.version
+            if not self._is_early(p, int(self.state.pulled[p])):
+                update = await steps.take(syncer, kind, self.fragments[p])
+                if update is not None:
+                    await self._apply(self.fragments[p], update)
+        steps.ask(syncers, at_once=self.rule.in_step)
+
+    async def _apply(self, part: Fragment, update: Letter) -> None:
+        """Note an update, and adopt its values if they are newer."""
+        ctx, state, p = self.ctx, self.state, part.index
+        state.heard[p] = update.step
+        state.pulled[p] = -1
+        note = UpdateNote(*update.note)
+        if note.version <= int(state.versions[p]):
+            return
+        # What was merged before the first pull came from an earlier process of this learner.
+        is_mine = 0 <= int(state.asked[p]) <= note.merged_in
+        is_new = note.merged_in > int(state.versions[p])
+        await ctx.refresh_parameters(part.slices, to_write=True)
+        await self._update(part, update.payload, note.merged_tokens if is_mine and is_new else 0)
+        state.versions[p] = note.version
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
         """Apply an update that has `merged` tokens of this learner."""

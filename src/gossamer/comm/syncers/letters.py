@@ -222,6 +222,23 @@ async def newest_vector(
     letter = ctx.poll(src, kind, part)
     if letter is None or step not in (None, letter.step):
         return None
+    return await checked_letter(
+        ctx, letter, kind, numbers=numbers, like=like, coding=coding, within=within
+    )
+
+
+async def checked_letter(
+    ctx: LetterContext,
+    letter: Letter,
+    kind: str,
+    *,
+    numbers: int,
+    like: Tensor,
+    coding: Coding | None = None,
+    within: range = COUNTS,
+) -> Letter | None:
+    """Return a letter that was taken, decoded; None if it is damaged. See `newest`."""
+    src = letter.src
     try:
         _check_note(letter, kind, numbers, within)
         return await ctx.compute(_decoded, letter, coding or Coding(_codec_of(ctx, src)), like)
@@ -231,10 +248,10 @@ async def newest_vector(
 
 
 async def newest_unencoded(
-    ctx: LetterContext, src: int, kind: str, *, numbers: int, like: Tensor
+    ctx: LetterContext, src: int, kind: str, *, numbers: int, like: Tensor, part: int = 0
 ) -> Letter | None:
     """Take the newest letter as `newest_vector` does, of a kind that is sent without a codec."""
-    return await newest_vector(ctx, src, kind, numbers=numbers, like=like, coding=AS_IS)
+    return await newest_vector(ctx, src, kind, numbers=numbers, like=like, part=part, coding=AS_IS)
 
 
 def _check_note(letter: Letter, kind: str, numbers: int, within: range) -> None:

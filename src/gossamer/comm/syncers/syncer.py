@@ -9,15 +9,15 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from gossamer.comm.context import MethodState
+from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
+from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.letters import (
     LOST,
     Letter,
     LetterContext,
-    payload_of,
 )
-from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, UpdateNote
+from gossamer.comm.syncers.notes import AnswerNote, RestoreNote
 from gossamer.comm.syncers.overlap import OverlappedPulls
 from gossamer.comm.syncers.reports import (
     Pulled,
@@ -31,7 +31,6 @@ from gossamer.comm.syncers.shards import (
 )
 from gossamer.comm.syncers.token_budget import Tally
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather
 
 
 @dataclass(kw_only=True)
@@ -41,7 +40,8 @@ class SyncerState(MethodState):
     `merged_in` (its version) and `merged_tokens` [fragments, M] are of the last merge that a
     learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
     the fragment of the last merge: a state is saved before it is broadcast. In a syncer's own
-    process Theta and its momentum are only of its share (`syncer_share`).
+    process Theta and its momentum are only of its share (`syncer_share`). With `codec_down`,
+    `unsent` has the version before the last merge, and the checksum of its result.
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -56,6 +56,7 @@ class SyncerState(MethodState):
     step: int = 0
     newest: int | None = None
     trained: dict[str, int] = field(default_factory=dict)
+    unsent: list[int] = field(default_factory=list, metadata=OPTIONAL)
 
     def note_lost(self) -> None:
         self.versions.fill_(LOST)
@@ -80,8 +81,10 @@ class SyncerFragments:
         self._state = state
         self._rule = rule
         self._fragments = fragments
+        self._take_step = take_step
+        self._updates = UpdateSender(ctx, state, fragments)
         self.shards = (
-            ByLearner(ctx, state, rule, fragments, take_step=take_step, tell=self._send_update)
+            ByLearner(ctx, state, rule, fragments, take_step=self._follow, tell=self._send_update)
             if rule.beside
             else ByFragment(ctx, state, rule)
         )
@@ -112,6 +115,7 @@ class SyncerFragments:
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
+        await self._updates.serve()
         if self._rule.in_step:
             self._reports.warn_if_ahead(self._state.step, self._rule.schedule.period)
         if self._tally is not None:
@@ -182,6 +186,21 @@ class SyncerFragments:
     def _is_behind(self, answer: Letter, part: Fragment) -> bool:
         return AnswerNote.of(answer).version < int(self._state.versions[part.index])
 
+    def merge(
+        self, part: Fragment, commit: Callable[[], list[tuple[int, int]]]
+    ) -> list[tuple[int, int]]:
+        """Return what `commit` has merged, and round its outer step as learners will receive it."""
+        start = self._updates.start_of_step(part)
+        if merged := commit():
+            self._updates.round_step(part, start)
+        return merged
+
+    def _follow(self, part: Fragment, delta: Tensor) -> None:
+        """Take the outer step of another syncer's merge, and round it alike."""
+        start = self._updates.start_of_step(part)
+        self._take_step(part, delta)
+        self._updates.round_step(part, start)
+
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
         """Record a merge of these tokens and steps; return whether its result is to be sent now."""
         self._ctx.record("merged_learners", float(len(merged)))
@@ -205,18 +224,14 @@ class SyncerFragments:
 
     async def _send_update(self, part: Fragment, step: int) -> None:
         """Send a fragment to this syncer's learners, as of a global step."""
-        ctx = self._ctx
         state = self._state
         p = part.index
         version = int(state.versions[p])
         if version == LOST:
             return
-        payload = await ctx.compute(lambda: payload_of(ctx, gather(state.point, part.slices)))
+        payload = await self._updates.payload(part)
         learners = self.shards.learners()
         make_room(state, learners)
-        merged_in = state.merged_in[p].tolist()
-        merged_tokens = state.merged_tokens[p].tolist()
         for learner in learners:
             if self._rule.beside or not self._reports.skips(learner, p):
-                note = UpdateNote(version, merged_in[learner], merged_tokens[learner])
-                ctx.post(learner, "update", payload, step=step, part=p, note=note)
+                self._updates.post(learner, p, payload, step)

@@ -150,7 +150,7 @@ class A2CiD2(Method):
                 num_steps=self.inner_steps,
             )
             async with ctx.task_group() as tasks:
-                tasks.start(self._meet(meetings, copies, alpha_tilde))
+                tasks.start(self._meet(ctx, meetings, copies, alpha_tilde))
                 for step in range(self.inner_steps):
                     gradient = await ctx.gradient()
                     if self.wait_for_meetings:
@@ -165,13 +165,15 @@ class A2CiD2(Method):
             replica.parameters.copy_(copies.point)
             await synchronise_buffers_in_pairs(ctx, round_)
 
-    async def _meet(self, meetings: Meetings, copies: Copies, alpha_tilde: float) -> None:
+    async def _meet(
+        self, ctx: Context, meetings: Meetings, copies: Copies, alpha_tilde: float
+    ) -> None:
         """Hold this worker's meetings of a round."""
         for meeting in meetings.mine:
             await meetings.due(meeting)
             copies.flow_to(meeting.time)
             mine = copies.point.clone()
-            theirs = await meetings.swap(meeting, mine)
+            theirs = await meetings.swap(meeting, mine, ctx.encoding.origin)
             if theirs is not None:
                 difference = mine.sub_(theirs)
                 copies.point.sub_(difference, alpha=0.5)

@@ -100,7 +100,7 @@ class ADPSGD(Method):
                 num_steps=self.inner_steps,
             )
             async with ctx.task_group() as tasks:
-                tasks.start(self._average(meetings, point))
+                tasks.start(self._average(ctx, meetings, point))
                 for step in range(self.inner_steps):
                     gradient = await ctx.gradient()
                     if self.wait_for_meetings:
@@ -113,12 +113,12 @@ class ADPSGD(Method):
             replica.parameters.copy_(point)
             await synchronise_buffers_in_pairs(ctx, round_)
 
-    async def _average(self, meetings: Meetings, point: Tensor) -> None:
+    async def _average(self, ctx: Context, meetings: Meetings, point: Tensor) -> None:
         """Hold this worker's meetings of a round; each moves `point` half-way to the peer's."""
         for meeting in meetings.mine:
             await meetings.due(meeting)
             mine = point.clone()
-            theirs = await meetings.swap(meeting, mine)
+            theirs = await meetings.swap(meeting, mine, ctx.encoding.origin)
             if theirs is not None:
                 point.sub_(mine.sub_(theirs), alpha=0.5)
             meetings.held()

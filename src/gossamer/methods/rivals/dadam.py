@@ -147,7 +147,11 @@ async def _train_and_mix(
     point = await ctx.compute(ctx.replica.parameters.clone)
     mixed = await ctx.compute(point.clone)
     async with ctx.task_group() as tasks:
-        mixing = tasks.start(mix_neighbours(ctx, round_, "mix", mixed, neighbours, step=step))
+        mixing = tasks.start(
+            mix_neighbours(
+                ctx, round_, "mix", mixed, neighbours, step=step, origin=ctx.encoding.origin
+            )
+        )
         await ctx.train(num_steps)
         await mixing
     await ctx.compute(torch.sub, point, mixed, out=point)

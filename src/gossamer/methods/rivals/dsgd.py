@@ -121,7 +121,11 @@ class DSGD(Method):
         replica = ctx.replica
         mixed = replica.parameters.clone()
         async with ctx.task_group() as tasks:
-            mixing = tasks.start(mix_neighbours(ctx, round_, "mix", mixed, neighbours, step=step))
+            mixing = tasks.start(
+                mix_neighbours(
+                    ctx, round_, "mix", mixed, neighbours, step=step, origin=ctx.encoding.origin
+                )
+            )
             gradient: Tensor = (await ctx.gradient()).clone()
             await mixing
         replica.parameters.copy_(mixed)

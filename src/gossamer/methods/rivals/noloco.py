@@ -122,6 +122,14 @@ class NoLoCo(Method):
                 f"{high:.3g}); lower alpha or gamma, or set method.allow_unstable = true"
             )
 
+    def codec_risk(self) -> str | None:
+        if self.group_size > 2 and self.compresses:
+            return (
+                f"codec = {self.codec!r}: groups of noloco adopt a rounded mean, which loses small "
+                f'updates late in a long run. Safe are codec = "none", or "int8" with group_size = 2'
+            )
+        return super().codec_risk()
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 4
 
@@ -166,8 +174,13 @@ class NoLoCo(Method):
         self, ctx: Context, round_: Round, group: tuple[int, ...], values: Tensor
     ) -> None:
         """Average `values` in place over the group, or over those of it whose links hold."""
+        origin, point = ctx.encoding.origin, values.chunk(2)[1]
+        if origin is not None:
+            await ctx.compute(point.sub_, origin)
         if self.group_size == 2:
             partner = next((worker for worker in group if worker != ctx.worker), None)
             await average_pair(ctx, round_, "outer", values, partner, parts=2)
         else:
             await average_survivors(ctx, round_, "outer", values, group=group, parts=2)
+        if origin is not None:
+            await ctx.compute(point.add_, origin)

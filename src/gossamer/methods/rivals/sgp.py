@@ -98,6 +98,8 @@ class SGP(Method):
                     round_.index * self.inner_steps + step,
                     round_.members.workers,
                 )
-                await push_shares(ctx, round_, "push", state.mass, arcs, step=step)
+                await push_shares(
+                    ctx, round_, "push", state.mass, arcs, step=step, origin=ctx.encoding.origin
+                )
                 replica.parameters.copy_(numerator).div_(weight)
             await synchronise_buffers_in_pairs(ctx, round_)
