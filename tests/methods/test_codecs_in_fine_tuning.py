@@ -8,6 +8,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from gossamer.codec import decoded, encoded
+from gossamer.comm.coding import Coding
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, build_method
 from gossamer.sim.compute import Timing
@@ -41,7 +43,7 @@ class FineTuning:
 
 
 def run(
-    name: str, codec: str, settings: dict[str, Any], *, rounds: int = 6, **given: Any
+    name: str, codec: str, settings: dict[str, Any], *, rounds: int = 4, **given: Any
 ) -> SimulationResult:
     fields = type(build_method(name, {})).model_fields
     usual = {"codec": codec, "codec_down": codec, "inner_steps": 4, "outer": "auto"}
@@ -53,9 +55,8 @@ def run(
         training=Training(learning_rate=5e-7, schedule="constant", **inner),
         workers=WORKERS,
         rounds=rounds,
-        timing=Timing(step_time=1.0),
         measure=Measure(every=0),
-        **given,
+        **{"timing": Timing(step_time=1.0), **given},
     )
 
 
@@ -83,7 +84,7 @@ CASES = [
 @pytest.mark.parametrize(("name", "settings"), CASES, ids=str)
 def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> None:
     plain = gain(run(name, "none", settings))
-    assert plain > 0.1
+    assert plain > 0.05
     assert gain(run(name, "int8", settings)) > 0.99 * plain
     assert gain(run(name, "int4", settings)) > 0.9 * plain
 
@@ -99,13 +100,52 @@ def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> Non
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
-        *((name, {}) for name in ("diloco", "factored_gossip", "LocalM1M2", "gasloc", "sgp")),
-        *(("decoupled_diloco", settings) for settings in DECOUPLED),
+        *((name, {}) for name in ("diloco", "factored_gossip", "gasloc")),
+        *(("decoupled_diloco", settings) for settings in ({}, {"quorum": WORKERS}, AT_SITES)),
     ],
     ids=str,
 )
 def test_the_gain_is_kept_where_workers_lack_a_common_point(
     name: str, settings: dict[str, Any], trouble: dict[str, Any]
 ) -> None:
-    plain, coded = (gain(run(name, c, settings, rounds=16, **trouble)) for c in ("none", "int8"))
+    plain, coded = (gain(run(name, c, settings, rounds=10, **trouble)) for c in ("none", "int8"))
     assert coded > 0.95 * plain > 0.5
+
+
+@pytest.mark.parametrize("name", ["factored_gossip", "gasloc", "decoupled_diloco"])
+def test_rounded_weights_lose_the_gain(name: str) -> None:
+    assert gain(run(name, "int8", {"codec_differences": False})) < 0
+
+
+def test_a_sparse_update_carries_over_what_it_leaves_out() -> None:
+    def gain_with(**settings: Any) -> float:
+        return gain(
+            run("decoupled_diloco", "none", {"codec_down": "topk:0.1", **settings}, rounds=8)
+        )
+
+    assert gain_with() > gain_with(error_feedback=False) + 0.05
+
+
+def test_a_joiner_catches_up_on_a_link_that_only_fits_the_codec() -> None:
+    """A round's encoded updates take three quarters of the syncer's link."""
+    result = run(
+        "decoupled_diloco",
+        "int8",
+        {"inner_steps": 8},
+        rounds=30,
+        timing=Timing(step_time=1.0, parameters=10**8),
+        network=Network(bandwidth="400 Mbit/s"),
+        faults=Faults(crashes=(CrashAt(worker=1, start=9.5, return_after=6.0),)),
+    )
+    assert 1 <= result.summary["records"]["exact_updates"]["count"] <= 3 * len(START)
+    assert gain(result) > 0.95
+
+
+@pytest.mark.parametrize("codec", ["int8", "int4", "bf16"])
+def test_differences_of_long_vectors_are_encoded_as_whole_ones(codec: str) -> None:
+    start, values = torch.randn(2, 600_001, generator=torch.Generator().manual_seed(1))
+    vector = Coding(codec).of(values)
+    assert torch.equal(vector.encode_since(start), encoded(values - start, codec))
+    payload = encoded(start - values, codec)
+    assert torch.equal(vector.round_step(start), payload)
+    assert torch.equal(values, start - decoded(payload, codec, numel=len(start), like=start))

@@ -63,6 +63,21 @@ def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
     assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])
+def test_a_run_that_rounds_its_weights_names_the_correction(
+    method: str, tmp_path: Path, notices: Notices
+) -> None:
+    name, correction = f"train-{method}-int8", "method.codec_differences=true"
+    run = copy("6e1ad2e7", name, tmp_path)
+    resume = ["train", "--resume", str(run), "--set"]
+    assert cli.run([*resume, "train.rounds=5"]) == 0
+    assert cli.run([*resume, "train.rounds=8", "--set", correction]) == 0
+    (warning,) = notices.texts("codec_risk")
+    assert f"--set {correction}" in warning
+    kinds = json.loads((run / "summary.json").read_text())["bytes_by_kind"]
+    assert {"gossip": "mix1_marks", "gasloc": "origin", "decoupled": "exact"}[method] in kinds
+
+
 def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_path: Path) -> None:
     run = copy(*PAUSED, tmp_path)
     (run / "summary.json").unlink()
@@ -94,6 +109,10 @@ def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -
     assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
     assert SyncerCheckpoints(run / "syncer-000").numbers()[-1] > merges
     assert WorkerCheckpoints(run / "worker-000").about(5)["steps_completed"] == 20
+    correction = ["--set", "method.codec_differences=true"]
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "7", *correction]) == 0
+    settings = WorkerCheckpoints(run / "worker-000").about(7)["settings"]
+    assert settings["method"]["codec_differences"]
     out = tmp_path / "out"
     cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
     replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))

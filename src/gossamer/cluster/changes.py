@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 
 Changes = dict[str, list[Any]]
 """The old and the new value, by dotted key."""
@@ -73,6 +74,10 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
     changes: Changes = {}
     for key in sorted({*old, *new}, key=lambda key: (key != "name", key)):
         default = PER_SITE.get(key) if prefix == "train." else None
+        if key == DIFFERENCES:
+            if new.get(key) and not compresses_weights(old):
+                continue  # it comes with the codec
+            default = not compresses_weights(new if key in old else old)
         before, after = old.get(key, default), new.get(key, default)
         if isinstance(before, Mapping) and isinstance(after, Mapping):
             changes |= changes_between(before, after, f"{prefix}{key}.")

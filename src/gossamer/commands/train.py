@@ -32,6 +32,7 @@ RESUMABLE_CHANGES = (
     "run.threads",
     "run.track",
     "measure.*",
+    "method.codec_differences",
     "train.device",
     "train.compile",
     "train.rounds",  # see `with_other_end`

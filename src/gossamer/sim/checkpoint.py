@@ -55,6 +55,7 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Checkpoint
 from gossamer.membership import persistence as stored
 from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.defaults import without_differences
 from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
 from gossamer.runtime.identity.description import check_model
 from gossamer.sim.network.flow import Flow
@@ -75,8 +76,8 @@ from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.run_files import round_name
 from gossamer.utils.stored_tensors import StoredTensors
 
-SCHEMA_VERSION = 5  # 4 has no update histories; see `migrations.defaults`
-VERSIONS = (1, 4, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
+SCHEMA_VERSION = 6  # 5 has no codec's origin, and 4 no update histories
+VERSIONS = (1, 4, 5, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
@@ -385,13 +386,13 @@ def _folder_in(path: Path) -> Path:
 
 
 def _decisive(header: dict[str, Any]) -> dict[str, Any]:
-    """Return a header without the number of rounds, where that decides only when the run ends."""
+    """Return a header without what may change: where the run ends, and a codec's correction."""
     train = dict(header["train"])
     if train.get("tokens") is None:
         rounds = train.pop("rounds")
         if train["schedule"] == "cosine" and train["schedule_steps"] is None:
             train["schedule_steps"] = rounds * header["method"]["inner_steps"]
-    return header | {"train": train}
+    return header | {"train": train, "method": without_differences(header["method"])}
 
 
 def _read(path: Path) -> dict[str, Tensor]:
