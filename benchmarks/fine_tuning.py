@@ -24,8 +24,8 @@ import gossamer as gm
 from gossamer.sim.listener import NullListener
 
 MODEL = "distilbert/distilgpt2"
-ROUNDS, INNER_STEPS, TOKENS = 10, 5, 48
-HELD_OUT_SEQUENCES = 48
+ROUNDS, INNER_STEPS, TOKENS = 8, 3, 48
+HELD_OUT_SEQUENCES = 32
 METHODS = ("diloco", "factored_gossip", "gasloc", "decoupled_diloco")
 ROWS = (
     "untrained:none",

@@ -65,15 +65,14 @@ def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])
 def test_a_run_that_rounds_its_weights_names_the_correction(
-    method: str, tmp_path: Path, notices: Notices
+    method: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name, correction = f"train-{method}-int8", "method.codec_differences=true"
     run = copy("6e1ad2e7", name, tmp_path)
     resume = ["train", "--resume", str(run), "--set"]
     assert cli.run([*resume, "train.rounds=5"]) == 0
     assert cli.run([*resume, "train.rounds=8", "--set", correction]) == 0
-    (warning,) = notices.texts("codec_risk")
-    assert f"--set {correction}" in warning
+    assert capsys.readouterr().err.count(f"--set {correction}") == 1
     kinds = json.loads((run / "summary.json").read_text())["bytes_by_kind"]
     assert {"gossip": "mix1_marks", "gasloc": "origin", "decoupled": "exact"}[method] in kinds
 

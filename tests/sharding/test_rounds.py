@@ -37,3 +37,11 @@ def test_a_round_takes_few_commands(
     assert torch.equal(sites.weights, alone.weights)
     assert 0 < sites.num_calls <= calls
     assert sites.num_calls + sites.num_posts <= commands
+
+
+@pytest.mark.parametrize("method", [SYSTEMS[i][0] for i in (1, 2, 4)], ids=lambda m: m.name)
+def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_path: Path) -> None:
+    codecs = {"codec", "codec_down"} & type(method).model_fields.keys()
+    method = method.model_copy(update=dict.fromkeys(codecs, "int8"))
+    sites = train_sites(tmp_path / "sites", method, (2, 1))
+    assert torch.equal(sites.weights, train_sites(tmp_path / "alone", method, (1, 1)).weights)

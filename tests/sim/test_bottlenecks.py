@@ -114,7 +114,7 @@ def test_a_link_that_is_too_slow_for_slices_is_told_of() -> None:
 def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     (line,), _ = run("decoupled_diloco", 3, rounds=4)
     assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each
-    assert all(int(steps) >= 2 * 12 * H / 4 for steps in re.findall(r"steps=(\d+)", line))  # int8
+    assert all(int(steps) >= 2 * 12 * H / 8 for steps in re.findall(r"steps=(\d+)", line))  # int4
 
 
 def test_a_written_overlap_that_is_too_short_is_named() -> None:
