@@ -254,4 +254,4 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
 def test_status_lists_only_the_newest_disagreement() -> None:
     kinds = ["disagreement", "lost", "disagreement", "joined"]
     events = [{"kind": kind, "age_s": 9 - at, "fields": {}} for at, kind in enumerate(kinds)]
-    assert newest_events({"incidents": [], "events": events}) == events[1:]
+    assert newest_events({"incidents": [], "problems": [], "events": events}) == events[1:]

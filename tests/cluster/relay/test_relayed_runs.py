@@ -173,7 +173,7 @@ async def test_behind_a_proxy_only_an_outage_that_lasts_is_logged(
             client._note_unreachable("cut")
         client._note_connected()
         await client.close()
-    assert len([r for r in caplog.records if r.name.endswith("coordinator.client")]) == lines
+    assert len([r for r in caplog.records if r.name == "gossamer.notices"]) == lines
 
 
 @pytest.mark.parametrize(

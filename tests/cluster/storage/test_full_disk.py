@@ -152,7 +152,7 @@ def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
     run = cluster(**options)
     for worker in range(3):
         run.start(worker, **({"largest_file_bytes": 500} if worker == 1 else {}))
-    warning = run.workers[1].wait("warning", count=2)  # the first is about its tape
+    warning = run.workers[1].wait("warning", code="checkpoint_failed")
     assert re.match("cannot write checkpoint .* trains on", warning["message"])
     error = run.workers[1].wait("error")
     assert error["type"] == "OSError" and "cannot write" in error["message"]
