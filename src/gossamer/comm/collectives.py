@@ -331,7 +331,7 @@ async def _collect_votes(
     ballot = ballot_of(checksums, invalid, tag.attempt, flag)
     ahead = members if intact else disputes.may_be_ahead  # any of them may get all votes now
     votes = await _vote(ctx, tag._replace(phase=2), members, ballot, missed, may_be_ahead=ahead)
-    disputes.gone = missed.gone
+    disputes.gone = missed.gone[-1] if missed.gone else None
     disputes.malformed = {w for w in missed.invalid if votes[w] is None}
     if intact:
         malformed = missed.invalid  # all that came before the votes was valid
@@ -441,6 +441,8 @@ async def _average_segments(
                 fallen = [worker for worker in workers if worker not in survivors]
                 for later in pipeline.flights[index + 1 :]:
                     later.give_up(workers if len(survivors) == 1 else fallen)
+                if fallen and ctx.rules.keeps_survivors_together:
+                    pipeline.recall(index)
                 workers = survivors
                 if len(workers) == 1:
                     break
@@ -463,10 +465,14 @@ async def _agree(
     ctx: Context, flight: Flight, allowed: tuple[int, ...]
 ) -> tuple[dict[int, Tensor], tuple[int, ...]]:
     """Return a segment's contributions and survivors; only this worker if its links failed."""
-    contributions = await receive_contributions(ctx, flight, allowed)
+    missed = Missed()
+    contributions = await receive_contributions(ctx, flight, allowed, missed=missed)
     report_tag = flight.tag._replace(phase=flight.tag.phase + 1)
-    survivors = await _agree_on_survivors(ctx, report_tag, flight.workers, allowed, contributions)
+    survivors = await _agree_on_survivors(
+        ctx, report_tag, flight.workers, allowed, contributions, late=missed.late
+    )
     alone = ctx.worker not in survivors or len(survivors) == 1
+    ctx.note_survivors(report_tag, allowed, (ctx.worker,) if alone else survivors)
     # the values are about to be written to, here or by the caller
     flight.give_up([w for w in flight.workers if alone or w not in survivors])
     if alone:
@@ -508,16 +514,27 @@ async def _agree_on_survivors(
     workers: tuple[int, ...],
     allowed: tuple[int, ...],
     contributions: dict[int, Tensor],
+    *,
+    late: Container[int],
 ) -> tuple[int, ...]:
     """Return the workers whose contributions all have received; each reports its own list.
 
-    A worker that has received none is left out itself: otherwise it would leave out all others.
+    A worker that has received none is left out itself: otherwise it would leave out all others. So
+    is a worker whose list is missing, unless it has crashed: its list may have reached the others.
+
+    Args:
+        late: peers that have let a deadline pass, and whose lists are not waited for.
     """
+    together = ctx.rules.keeps_survivors_together
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
-    reports = await _exchange_lists(ctx, tag, workers, peers, contributions)
+    missed = Missed()
+    reports = await _exchange_lists(
+        ctx, tag, workers, peers, contributions, missed=missed, unawaited=late if together else ()
+    )
     lists = {worker: received for worker, received in reports.items() if sum(received) > 1}
+    listed = [*lists, *(missed.gone if together and len(lists) > 1 else ())]
     agreed = map(all, zip(*lists.values(), strict=True))
-    return tuple(w for w, received in zip(workers, agreed, strict=False) if received and w in lists)
+    return tuple(worker for worker in compress(workers, agreed) if worker in listed)
 
 
 async def _exchange_lists(
@@ -527,13 +544,14 @@ async def _exchange_lists(
     peers: Sequence[int],
     received: Container[int],
     *,
-    missed: Missed | None = None,
+    missed: Missed,
+    unawaited: Container[int] = (),
 ) -> dict[int, list[int]]:
     """Tell `peers` which of `workers` this one has heard from; return its list and theirs."""
     mine = torch.tensor([worker in received for worker in workers], dtype=torch.uint8, device="cpu")
     for peer in peers:
         ctx.send(peer, tag, mine, CONTROL)
-    reads = dict.fromkeys(peers, AS_IS.of(mine).read)
+    reads = dict.fromkeys((peer for peer in peers if peer not in unawaited), AS_IS.of(mine).read)
     reports = {ctx.worker: mine, **await receive_all(ctx, tag, reads, missed=missed)}
     return {worker: report.tolist() for worker, report in reports.items()}
 

@@ -336,6 +336,12 @@ class Context(Outlet, Protocol):
                 another attempt without it would only send all payload again.
         """
 
+    def note_survivors(self, tag: Tag, group: Sequence[int], survivors: Sequence[int]) -> None:
+        """Note with whom of `group` this worker continues an average, after the lists of `tag`.
+
+        Later messages between workers that continue with different survivors fail at once.
+        """
+
     def blame(self, error: WorkerFaulty) -> None:
         """Ask the coordinator to evict the workers that keep this round from being completed."""
 

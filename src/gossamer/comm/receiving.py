@@ -31,7 +31,7 @@ class Missed:
     late: set[int] = field(default_factory=set)  # have let a deadline pass
     invalid: set[int] = field(default_factory=set)  # have sent something else than was due
     later_round: OutOfSync | None = None  # one of these seems to be in a later round
-    gone: int | None = None  # has left the round, or this epoch of it
+    gone: list[int] = field(default_factory=list)  # have left the round, or this epoch of it
 
 
 async def receive_contributions(
@@ -92,7 +92,7 @@ async def receive_all(
             if isinstance(error, TimedOut):
                 missed.late.add(peer)
             elif isinstance(error, PeerLost):
-                missed.gone = peer
+                missed.gone.append(peer)
             elif is_nan or isinstance(error, PayloadInvalid | OutOfSync):  # no link does that
                 missed.invalid.add(peer)
             # A faulty peer must get this payload, or it would report this worker as lost to all.

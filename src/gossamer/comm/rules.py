@@ -25,6 +25,9 @@ class Rules:
         pairs_in_one_phase: two workers average in one phase, where that gives the same bits.
         long_plain_segments: an average without a codec has fewer, longer segments.
         encodes_differences: a codec gets differences of parameters, and a joiner exact ones.
+        keeps_survivors_together: a peer that crashes or is late in `average_survivors` leaves the
+            others with the same survivors and chunks.
+        numbers_restores: each request of a syncer for a lost fragment has a step of its own.
     """
 
     estimates_tokens: bool = True
@@ -37,3 +40,5 @@ class Rules:
     pairs_in_one_phase: bool = True
     long_plain_segments: bool = True
     encodes_differences: bool = True
+    keeps_survivors_together: bool = True
+    numbers_restores: bool = True

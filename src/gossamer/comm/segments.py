@@ -141,7 +141,7 @@ class Pipeline:
         self._equals: list[bool] = []
         # Longer segments keep as many bytes under way, and so in memory, if fewer leave ahead.
         is_longer = is_plain and count < num_segments(numel, len(workers))
-        self._ahead = _AHEAD - 1 if is_longer else _AHEAD
+        self._ahead = self._ahead_min = _AHEAD - 1 if is_longer else _AHEAD
 
     def __len__(self) -> int:
         return len(self.segments)
@@ -168,6 +168,15 @@ class Pipeline:
             self.flights.append(replace(flight, equals=self._equals))
             self._ahead = max(self._ahead, bytes_ahead // max(flight.sent_bytes, 1))
         return self.flights[index]
+
+    def recall(self, index: int) -> None:
+        """Withdraw the flights that only some workers have begun when segment `index` loses one.
+
+        Each worker sends as far ahead as its own links need, but all must split a segment alike.
+        """
+        while len(self.flights) > index + self._ahead_min + 1:
+            flight = self.flights.pop()
+            flight.give_up(flight.workers)
 
     def note_equals(self) -> None:
         """Record `EQUAL_WORK` if two workers' contributions were equal in every segment.

@@ -20,6 +20,9 @@ RENEWAL = 1 << 30
 PRESENCE = RENEWAL + 1
 """The phase of an empty message: its sender has come to an average, and waits for the receiver."""
 
+DECISION = PRESENCE + 1
+"""The first phase of the empty messages that announce survivors; see `gossamer.runtime.splits`."""
+
 
 @dataclass(frozen=True, slots=True)
 class Members:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
@@ -115,6 +116,9 @@ class StoreEndpoint(Transport, Mail):
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return self._store.take(self._sender, src, tag)
+
+    def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
+        """Do nothing: the tape knows which waits have failed."""
 
     def averaging(self, average: Average) -> AbstractContextManager[None]:
         return nullcontext()  # the tape knows which waits timed out

@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 
 from gossamer.codec import PLAIN
+from gossamer.comm.agreement import digest_of
 from gossamer.comm.checks import ShapeCheck, checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
@@ -36,7 +37,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import Letter, Mail
-from gossamer.comm.tags import PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
+from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import (
@@ -414,13 +415,7 @@ class WorkerContext(Outlet, Mail):
         parts = itertools.count()
 
         def broadcast(phase: int) -> None:
-            # Not by `dispatch`: these depend on timing, and belong in no ledger or replay.
-            own = tag._replace(phase=phase, part=next(parts))
-            for peer in group:
-                if peer != self.worker and self._members().takes_part(peer, tag.round_index):
-                    self._endpoint.dispatch(
-                        Outgoing(peer, own, torch.empty(0, device="cpu"), CONTROL)
-                    )
+            self._signal(group, tag._replace(phase=phase, part=next(parts)))
 
         def notify(number: int, senders: list[int]) -> None:
             broadcast(RENEWAL)
@@ -440,6 +435,25 @@ class WorkerContext(Outlet, Mail):
         return self._endpoint.averaging(
             Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)
         )
+
+    def note_survivors(self, tag: Tag, group: Sequence[int], survivors: Sequence[int]) -> None:
+        decision = tag._replace(part=digest_of(survivors, 4))
+        untold = list(group)
+
+        def announce() -> None:
+            self._signal(untold, decision._replace(phase=DECISION + tag.phase))
+            untold.clear()
+
+        if len(survivors) < len(group):
+            announce()
+        self._endpoint.decide(decision, announce)
+
+    def _signal(self, group: Sequence[int], tag: Tag) -> None:
+        """Send the others of a group an empty message."""
+        # Not by `dispatch`: these depend on timing, and belong in no ledger or replay.
+        for peer in group:
+            if peer != self.worker and self._members().takes_part(peer, tag.round_index):
+                self._endpoint.dispatch(Outgoing(peer, tag, torch.empty(0, device="cpu"), CONTROL))
 
     def _note_repeats(self) -> None:
         if not self.progress.repeats:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
+from gossamer.comm.tags import Tag
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
 from gossamer.training.replica import TrainReport
@@ -26,6 +27,9 @@ class Endpoint(Transport, Mail, Protocol):
 
     def weight(self, message: Outgoing) -> int:
         """Return the bytes that a message or letter is charged with."""
+
+    def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
+        """Note a decision on survivors, to `announce` if a peer's differs; see `Splits`."""
 
     def averaging(self, average: Average) -> AbstractContextManager[None]:
         """See `gossamer.runtime.mailbox.Mailbox.averaging`."""

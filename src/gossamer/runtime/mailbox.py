@@ -21,8 +21,9 @@ from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.tags import QUERY, RENEWAL, Tag
+from gossamer.comm.tags import DECISION, QUERY, RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
+from gossamer.runtime.splits import Splits
 
 Key = tuple[int, Tag]  # sender, tag
 LOOKS = 4  # checks of an average's transfers in each deadline
@@ -114,6 +115,7 @@ class Mailbox(Generic[P]):
         self._newest: dict[tuple[int, str], tuple[int, int, int]] = {}
         self._round_index = 0
         self._averages: dict[tuple[object, ...], Average] = {}  # by kind, round and step
+        self._splits = Splits()
 
     # ---------------------------------------------------------------------------- for the transport
 
@@ -125,6 +127,8 @@ class Mailbox(Generic[P]):
         """Return why a message must be refused; None if it is accepted."""
         if src in self._lost:
             return PeerLost(f"worker {self._worker} takes worker {src} for gone")
+        if self._splits.is_split(src, tag):
+            return self._split_from(src)
         if (src, tag) in self._closed or tag.round_index < self._round_index:
             return LinkFailed(f"worker {self._worker} no longer waits for this message")
         return None
@@ -134,6 +138,8 @@ class Mailbox(Generic[P]):
         incoming.state, tag = "arrived", incoming.key[1]
         if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
+        if tag.phase >= DECISION:
+            self._split(self._splits.hear(incoming.key[0], tag))
         if tag.kind == QUERY and self.extender is not None and incoming.payload is not None:
             self.extender.on_query(incoming.key[0], tag, incoming.payload)
         self._hand_over(incoming)
@@ -183,6 +189,8 @@ class Mailbox(Generic[P]):
         finishes sending for a round before it begins the next.
         """
         src, tag = key
+        if self._splits.is_split(src, tag):
+            return self._split_from(src)
         if self._is_coming(key):
             return None
         newest, position = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
@@ -197,6 +205,22 @@ class Mailbox(Generic[P]):
         for key in [key for key in self._waiting if key[0] == src]:
             if (error := self._why_never(key)) is not None:
                 self._abandon(key, error)
+
+    def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
+        """See `Endpoint.decide`."""
+        self._split(self._splits.decide(decision, announce))
+
+    def _split(self, peers: list[int]) -> None:
+        """Fail the messages and waits that follow from decisions which these peers do not share."""
+        for peer in peers:
+            # Nobody will take these messages, and their sender may be waiting for room.
+            for key, incoming in list(self._incoming.items()):
+                if key[0] == peer and self._splits.is_split(*key):
+                    self.fail(incoming, self._split_from(peer))
+            self._wake_left_behind(peer)
+
+    def _split_from(self, src: int) -> CommError:
+        return PeerLost(f"workers {self._worker} and {src} have lost different peers of an average")
 
     def forsake(self, is_forsaken: Callable[[int, Tag], bool], error: CommError) -> None:
         """Fail the waits for the messages for which `is_forsaken(sender, tag)` is true."""
@@ -279,7 +303,11 @@ class Mailbox(Generic[P]):
             average.absent(key, timeout_s)
             timeout_s = average.deadline_s
             self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
-        elif self.extender is not None and (later_s := self.extender.extend(src, after_s)):
+        elif (
+            self.extender is not None
+            and not self._splits.has_passed(src, tag)
+            and (later_s := self.extender.extend(src, after_s))
+        ):
             self._timers[key] = loop.call_at(later_s, self._expire, key, timeout_s, later_s)
         else:
             self._abandon(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))
@@ -320,6 +348,7 @@ class Mailbox(Generic[P]):
     def begin_round(self, round_index: int) -> None:
         """See `Transport.begin_round`."""
         self._round_index = round_index
+        self._splits.begin_round(round_index)
         late = self._late()
         for incoming in [p for k, p in self._incoming.items() if k[1].round_index < round_index]:
             self._drop(incoming, late)

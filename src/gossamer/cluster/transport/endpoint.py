@@ -356,6 +356,10 @@ class GrpcTransport(Transport, Mail):
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:
         return await self.inbox.recv(src, tag, timeout_s)
 
+    def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
+        """See `Endpoint.decide`."""
+        self.inbox.decide(decision, announce)
+
     def averaging(self, average: Average) -> AbstractContextManager[None]:
         """See `Mailbox.averaging`."""
         return self.inbox.averaging(average)

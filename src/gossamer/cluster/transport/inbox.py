@@ -267,6 +267,10 @@ class Inbox(Mailbox[IncomingMessage]):
         check(not self._closing, "a transport that is closed receives nothing")
         self._admit_waiting()
 
+    def _split_from(self, src: int) -> CommError:
+        # Not GONE, after which a sender keeps trying.
+        return Refused(Reason.LATE, str(super()._split_from(src)))
+
     def _late(self) -> CommError:
         return Refused(Reason.LATE, f"worker {self._worker} has begun round {self._round_index}")
 

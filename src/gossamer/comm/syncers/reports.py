@@ -216,6 +216,7 @@ class Reports:
         self._sync_s: float = known.get("sync_s", 0.0)
         self._news: int = known.get("news", 0)
         self._doublings: int = known.get("doublings", 0)  # of the deadline, for the first answer
+        self._restore_step: int = known.get("restore_step", -1)  # of the last such request
         # By fragment: when its update was last sent, and how often that was a repetition.
         self._sent: dict[int, tuple[float, int]] = {p: (s, n) for p, s, n in known.get("told", ())}
         self._events: deque[QuorumEvent] = deque()
@@ -230,6 +231,7 @@ class Reports:
             "sync_s": self._sync_s,
             "news": self._news,
             "doublings": self._doublings,
+            "restore_step": self._restore_step,
             "told": [[part, *told] for part, told in self._sent.items()],
         }
 
@@ -353,6 +355,15 @@ class Reports:
 
     def _needed(self) -> int:
         return max(1, min(self._minimum, len(self._connected)))
+
+    async def restore(
+        self, learner: int, step: int, part: int, answer: Callable[[int], Awaitable[Letter | None]]
+    ) -> list[Letter]:
+        """Ask a learner for the values of a fragment that it has last received; see `pull`."""
+        if self._ctx.rules.numbers_restores:
+            # Fragments are pulled at one step and close in any order, but only newer letters count.
+            step = self._restore_step = max(step, self._restore_step + 1)
+        return await self.pull((learner,), step, part, answer, kind="restore")
 
     async def pull(
         self,

@@ -165,7 +165,7 @@ class SyncerFragments:
             return False
         ahead = max(answers, key=lambda answer: AnswerNote.of(answer).version)
         take = partial(self.shards.received, part=part)
-        came = await self._reports.pull((ahead.src,), ahead.step, part.index, take, kind="restore")
+        came = await self._reports.restore(ahead.src, ahead.step, part.index, take)
         if not came:
             return False
         received = max(came, key=lambda letter: RestoreNote(*letter.note).version)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
-from gossamer.comm.tags import PRESENCE, RENEWAL, Tag
+from gossamer.comm.tags import RENEWAL, Tag
 from gossamer.errors import CommError
 from gossamer.runtime.mailbox import Average, Mailbox
 from gossamer.runtime.transport import Transport
@@ -66,7 +66,7 @@ class SimEndpoint(Transport, Mail):
     def dispatch(self, message: Outgoing) -> SimMessage:
         num_bytes = self.weight(message)
         # A donor's transfers and empty messages are in no order with the method's own.
-        if message.tag.kind != "join" and message.tag.phase not in (RENEWAL, PRESENCE):
+        if message.tag.kind != "join" and message.tag.phase < RENEWAL:
             self._note(self._peer_id, "send", message.dst, message.tag, num_bytes)
         return self._messages.send(self._peer_id, message, num_bytes)
 
@@ -82,6 +82,9 @@ class SimEndpoint(Transport, Mail):
         if tag.kind != "join":
             self._note(self._peer_id, "recv", src, tag, "")
         return payload
+
+    def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
+        self._box.decide(decision, announce)
 
     def averaging(self, average: Average) -> AbstractContextManager[None]:
         return self._box.averaging(average)
