@@ -38,6 +38,7 @@ jobs:
           - fault_plans.py --seeds 0-1999
           - fault_plans.py --seeds 0-499 --slow
           - fault_plans.py --seeds 0-499 --faulty
+          - fault_plans.py --seeds 0-999 --progress
           - decoupled_soak.py plans --seeds 300
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50

@@ -15,11 +15,13 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
-from gossamer.sim.network.links import Network
+from gossamer.sim.network.links import Network, PairLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.accounts import AccountedDiLoCo
 from harnesses.listeners import Warnings
+from harnesses.progress_cases import LONG_DEADLINE_S, ProgressCase
 
 WORKERS = 2
 CRASH_S = 25.5
@@ -94,6 +96,17 @@ def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
     moved = (kept.parameters - start.parameters).norm()
     assert (lost.parameters - kept.parameters).norm() < 0.2 * moved
     assert sum("starts again from the values of worker" in w for w in warnings) == len(crashing)
+
+
+@pytest.mark.parametrize("given", [{}, {"syncers": 2}, {"quorum": 2}, {"due_steps": 2}], ids=str)
+def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
+    given: dict[str, Any],
+) -> None:
+    crash = CrashAt(worker=WORKERS, start=9.5, return_after=3.0, loses_disk=True)
+    far = PairLink(source=0, destination=WORKERS, latency=0.1)
+    method = AccountedDiLoCo(inner_steps=4, **given)
+    network = Network(pairs=[far], deadline=LONG_DEADLINE_S)
+    ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=12.5).verify()
 
 
 def test_where_syncers_hold_copies_another_one_gives_the_momentum_too() -> None:

@@ -5,6 +5,7 @@
     python tests/stress/fault_plans.py --seeds 0-999 --defect hung-workers-join-again
     python tests/stress/fault_plans.py --seeds 0-999 --faulty   # and a worker that sends nonsense
     python tests/stress/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
+    python tests/stress/fault_plans.py --seeds 0-999 --progress # Mix1, syncers and lost disks
 
 Without these options each plan is run a second time, with a rollback.
 
@@ -28,10 +29,11 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
+from harnesses.progress_cases import ProgressCase, random_progress_case
 from harnesses.rollback_cases import RollbackCase
 
 
-def failure_of(case: FaultCase | RollbackCase) -> tuple[str, str | None]:
+def failure_of(case: FaultCase | ProgressCase | RollbackCase) -> tuple[str, str | None]:
     """Return how a case ended, and what was wrong with that."""
     try:
         return case.verify(), None
@@ -45,8 +47,12 @@ def main() -> None:
     parser.add_argument("--defect", choices=sorted(DEFECTS), help="an old defect to put back")
     parser.add_argument("--faulty", action="store_true", help="add a faulty worker to each plan")
     parser.add_argument("--slow", action="store_true", help="with a large model on slow links")
+    parser.add_argument("--progress", action="store_true", help="plans for the rules of progress")
     parser.add_argument("--out", type=Path, help="JSON-lines file that failures are appended to")
     given = parser.parse_args()
+    if given.progress and (given.faulty or given.slow):
+        parser.error("--progress has plans of its own: leave out --faulty and --slow")
+    options = [f" --{name}" for name in ("faulty", "slow", "progress") if getattr(given, name)]
     torch.set_num_threads(1)
     first, _, last = given.seeds.partition("-")
     ends: Counter[str] = Counter()
@@ -56,10 +62,11 @@ def main() -> None:
             case = random_fault_case(seed)
             case = with_faulty_peer(case) if given.faulty else case
             case = with_slow_links(case) if given.slow else case
+            chosen = random_progress_case(seed) if given.progress else case
             if first == last:
-                print(case, flush=True)
-            end, wrong = failure_of(case)
-            if wrong is None and not (given.faulty or given.slow or given.defect):
+                print(chosen, flush=True)
+            end, wrong = failure_of(chosen)
+            if wrong is None and not (options or given.defect):
                 ends[end] += 1
                 end, wrong = failure_of(RollbackCase(case))
                 end = f"with a rollback: {end}" if wrong is None else end
@@ -67,8 +74,7 @@ def main() -> None:
             if wrong is not None:
                 again = f"python tests/stress/fault_plans.py --seeds {seed}-{seed}"
                 again += f" --defect {given.defect}" if given.defect else ""
-                again += " --faulty" if given.faulty else ""
-                again += " --slow" if given.slow else ""
+                again += "".join(options)
                 print(f"{wrong}\n    {again}", flush=True)
                 if given.out:
                     with given.out.open("a", encoding="utf-8") as file:

@@ -1,7 +1,7 @@
 """The processes of simulated syncers, which merge what workers send and train nothing.
 
 They are members of no round and pass no boundary. One that crashes returns with the state of its
-last merge and an empty mailbox. They end when the workers have ended.
+last merge, unless it loses its disk, and an empty mailbox. They end when the workers have ended.
 """
 
 from __future__ import annotations
@@ -67,6 +67,10 @@ class Syncers:
             crash = await self._run_process(peer_id)
             self._boundaries.abandon_checkpoints()
             run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
+            if crash.loses_disk:
+                state = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
+                state.note_lost()
+                run.syncer_states[peer_id] = state
             run.messages.kill(peer_id)
             run.letters.gone(peer_id)
             reason = {"cause": "crash", "reason": "the syncer crashed"}

@@ -212,6 +212,8 @@ class Simulation:
                 run.stats[worker].drained_ns = run.loop.time_ns()
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
+            if state.loses_disk:
+                run.disks[worker].drop_after(0)
             return self._ends(process, Absence(state.return_ns, "crashed"))
         if state is not None:
             run.stats[worker].finished_ns = run.loop.time_ns()

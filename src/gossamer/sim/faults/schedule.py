@@ -32,6 +32,7 @@ class Crash:
 
     at_ns: int
     return_ns: int | None
+    loses_disk: bool = False
 
 
 class _Drawn(Timeline):
@@ -156,7 +157,8 @@ class FaultPlan:
             at_ns = to_ns(fault.start)
             if fault.worker == worker and at_ns > after_ns:
                 away = fault.return_after
-                found.append(Crash(at_ns, None if away is None else at_ns + max(1, to_ns(away))))
+                return_ns = None if away is None else at_ns + max(1, to_ns(away))
+                found.append(Crash(at_ns, return_ns, fault.loses_disk))
         # Of two at the same instant the longer absence counts.
         return min(found, default=None, key=lambda crash: (crash.at_ns, -_forever(crash.return_ns)))
 

@@ -176,12 +176,16 @@ class CrashAt(Fault):
     return_after: Duration | None = Field(
         default=None, gt=0, description="time until the worker returns; if unset: it does not"
     )
+    loses_disk: bool = Field(
+        default=False, description="the worker or syncer returns without its checkpoints"
+    )
 
     def told(self) -> Iterable[str]:
         """Return whether and when the worker returns."""
         away_s = self.return_after
         back = "for good" if away_s is None else f"returns after {format_duration(away_s)}"
-        return (f"worker {self.worker}: crashes, {back}",)
+        disk = " and loses its disk" if self.loses_disk else ""
+        return (f"worker {self.worker}: crashes{disk}, {back}",)
 
 
 class JoinAt(Fault):
@@ -346,4 +350,6 @@ class Faults(Settings):
         }
         if self.chaos is not None and self.chaos.slices is None:
             unused["chaos"] = {"slices"}
+        if not any(crash.loses_disk for crash in self.crashes):
+            unused["crashes"] = {"__all__": {"loses_disk"}}
         return self.model_dump(mode="json", exclude=unused)
