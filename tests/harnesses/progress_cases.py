@@ -52,6 +52,7 @@ KINDS: tuple[tuple[str, dict[str, Any]], ...] = (
     ("streaming_diloco", {"fragments": 2}),
     ("eager_diloco", {}),
     ("async_diloco", {}),
+    ("decoupled_diloco", {"quorum": 2}),  # with two learners, both wait for each merge
 )
 
 
@@ -115,6 +116,8 @@ class ProgressCase:
     def _check_merges(self, method: AccountedDiLoCo, result: SimulationResult) -> None:
         """Check that each learner's work on each fragment is merged once in a round again."""
         since_s = self.quiet_s + RECOVERY_ROUNDS * ROUND_S
+        if method.quorum == self.workers:  # learners have waited for their syncer
+            since_s = result.summary["time_s"] - JUDGED_ROUNDS * ROUND_S
         merges = Counter(
             (share.learner, share.fragment)
             for share in method.accounts.shares

@@ -102,11 +102,11 @@ def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
 def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
     given: dict[str, Any],
 ) -> None:
-    crash = CrashAt(worker=WORKERS, start=9.5, return_after=3.0, loses_disk=True)
+    crash = CrashAt(worker=WORKERS, start=9.5, return_after=4.0, loses_disk=True)
     far = PairLink(source=0, destination=WORKERS, latency=0.1)
     method = AccountedDiLoCo(inner_steps=4, **given)
     network = Network(pairs=[far], deadline=LONG_DEADLINE_S)
-    ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=12.5).verify()
+    ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=13.5).verify()
 
 
 def test_where_syncers_hold_copies_another_one_gives_the_momentum_too() -> None:

@@ -13,6 +13,7 @@ from gossamer.errors import InvariantViolated
 from gossamer.methods import DiLoCo
 from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
+from harnesses.progress_cases import KINDS, random_progress_case
 from harnesses.rollback_cases import RollbackCase
 from harnesses.tiers import scheduled
 
@@ -38,6 +39,16 @@ def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan(
     method = DiLoCo(inner_steps=INNER_STEPS, codec="bf16")
     for seed in seeds:
         replace(random_fault_case(seed), method=method).verify()
+
+
+@pytest.mark.parametrize("seed", [*range(4), *scheduled(*range(4, 2 * len(KINDS)))])
+def test_after_the_last_fault_mixes_and_merges_return_to_their_usual_rate(seed: int) -> None:
+    random_progress_case(seed).verify()
+
+
+@pytest.mark.parametrize("seed", [449, *scheduled(228, 314)])
+def test_a_peer_with_wrong_labels_is_waited_for_once_in_a_global_mix(seed: int) -> None:
+    with_faulty_peer(random_fault_case(seed)).verify()
 
 
 @each_batch

@@ -27,7 +27,8 @@ class Rules:
         encodes_differences: a codec gets differences of parameters, and a joiner exact ones.
         keeps_survivors_together: a peer that crashes or is late in `average_survivors` leaves the
             others with the same survivors and chunks.
-        numbers_restores: each request of a syncer for a lost fragment has a step of its own.
+        syncers_catch_up: each request for a lost fragment has a step of its own; and where
+            learners wait for merges, they repeat their reports and a new syncer skips no merge.
     """
 
     estimates_tokens: bool = True
@@ -41,4 +42,4 @@ class Rules:
     long_plain_segments: bool = True
     encodes_differences: bool = True
     keeps_survivors_together: bool = True
-    numbers_restores: bool = True
+    syncers_catch_up: bool = True

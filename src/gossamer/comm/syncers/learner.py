@@ -20,7 +20,9 @@ from gossamer.comm.syncers.letters import (
 from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, UpdateNote
 from gossamer.comm.syncers.reports import (
     MergeWatch,
+    StepTimes,
     Unmerged,
+    send_report,
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import (
@@ -32,6 +34,7 @@ from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter, subtract_from_
 
+_REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
 _SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
 
 
@@ -306,9 +309,13 @@ class LearnerFragments:
         seen = 0
         step = state.step - (self.rule.due_steps or 0)
         until_s = ctx.now() + ctx.deadline
+        pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
         p = self.rule.schedule.due(step)
         while p is not None and state.heard[p] < step and ctx.now() < until_s:
-            seen = await ctx.mail(seen, until_s - ctx.now())
+            before, seen = seen, await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
+            if seen == before and ctx.rules.syncers_catch_up:
+                # A syncer that has restarted waits for this report, and no next one will come.
+                send_report(ctx, state.step, StepTimes(state.step_times))
             await self.receive()
 
 

@@ -360,7 +360,7 @@ class Reports:
         self, learner: int, step: int, part: int, answer: Callable[[int], Awaitable[Letter | None]]
     ) -> list[Letter]:
         """Ask a learner for the values of a fragment that it has last received; see `pull`."""
-        if self._ctx.rules.numbers_restores:
+        if self._ctx.rules.syncers_catch_up:
             # Fragments are pulled at one step and close in any order, but only newer letters count.
             step = self._restore_step = max(step, self._restore_step + 1)
         return await self.pull((learner,), step, part, answer, kind="restore")

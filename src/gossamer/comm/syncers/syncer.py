@@ -139,12 +139,19 @@ class SyncerFragments:
                 pulled = await self._pull_quorum()
             part = pulled.part
             is_outdated = self.shards.is_outdated(part, pulled.answers, self._rule.schedule.period)
-            if not is_outdated or await self._restore(part, pulled.answers):
-                # Later than its last merge, even if another syncer has made that, and counts ahead.
-                state.step = max(pulled.step, int(state.versions[part.index]) + 1)
-                make_room(state, pulled.learners)
-                return pulled
-            state.step = pulled.step
+            if is_outdated and not await self._restore(part, pulled.answers):
+                state.step = pulled.step
+                continue
+            version = int(state.versions[part.index])
+            if version >= pulled.step and self._rule.in_step and self._ctx.rules.syncers_catch_up:
+                # That merge is done. Another would take the step of one that learners wait for.
+                state.step = max(pulled.step, version - self._rule.schedule.period)
+                await self._send_update(part, version)
+                continue
+            # Later than its last merge, even if another syncer has made that, and counts ahead.
+            state.step = max(pulled.step, version + 1)
+            make_room(state, pulled.learners)
+            return pulled
 
     async def _pull_quorum(self) -> Pulled:
         """Gather each step's reports until a fragment is due; pull it from those in time."""
