@@ -84,6 +84,8 @@ def set_rates(monkeypatch: pytest.MonkeyPatch, before: float, after: tuple[float
 
 @pytest.mark.parametrize("name", SYSTEMS)
 @pytest.mark.parametrize(("optimizer", "since"), [("sgd", 68), ("adamw", 60)])
+@pytest.mark.matrix
+@pytest.mark.slow
 def test_a_new_class_at_one_site_is_learnt(name: str, optimizer: str, since: int) -> None:
     result = run(name, Classes(trained(), (2,), since), optimizer)
     assert [kind for kind, _ in alarms(result)] in ([], ["update_rejected"])
@@ -93,6 +95,7 @@ def test_a_new_class_at_one_site_is_learnt(name: str, optimizer: str, since: int
 
 
 @pytest.mark.parametrize("name", SYSTEMS[:3])
+@pytest.mark.slow
 def test_a_wild_update_during_a_trial_is_dropped(name: str) -> None:
     faults = Faults(wild_updates=(WildUpdate(worker=2, start=75, scale=3.0),))
     result = run(name, Classes(trained(), (2,)), faults=faults, rounds=9)

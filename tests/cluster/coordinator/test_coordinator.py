@@ -797,7 +797,7 @@ async def test_a_state_that_the_run_has_gone_on_without_does_not_count_for_that(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, workers=2, min_workers=1, start_timeout=0) as (first, address):
-        for index, newest in ((1, 10), (0, 4)):
+        for index, newest in ((1, 10), (0, 8)):
             worker, run_id = Worker(address), first.membership.run_id
             await worker.join(worker=index, run_id=run_id, checkpoint_rounds=[newest])
             await worker.sees(lambda view: view.phase == "running")

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.commands.rollback import rollback
 from gossamer.membership.protocol import LEAD_ROUNDS
 from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
@@ -200,6 +201,8 @@ def test_a_run_does_not_go_back_to_what_a_worker_had_before_the_others_went_on_w
     run.start_coordinator()
     for worker in (0, 1):
         run.start(worker, hold=[("training", 6)])
+    run.coordinator.wait_until("the note", lambda it: "--to 3`" in str(it.find("waiting")))
+    rollback(run.address, to=3)
     for process in run.others(2):
         process.wait("held")
         assert process.find("boundary")[0]["round"] == 3

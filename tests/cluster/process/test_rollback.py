@@ -164,7 +164,7 @@ def test_a_stale_site_waits_for_one_command_and_the_newer_rounds_are_kept(
     run.workers[0].kill()
     newest = max(complete(run.folder / "worker-000"))
     run.start(1)
-    run.coordinator.wait_until("the note", lambda it: f"--to {old} " in str(it.find("waiting")))
+    run.coordinator.wait_until("the note", lambda it: f"--to {old}`" in str(it.find("waiting")))
     assert not run.workers[1].find("boundary")
     assert "continues" in gossamer("rollback", str(run.folder), "--to", str(old)).err
     assert run.workers[1].wait("boundary")["round"] == old
