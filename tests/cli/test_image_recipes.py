@@ -23,6 +23,7 @@ def test_every_shipped_recipe_is_understood(name: str) -> None:
     assert load_recipe(Path(name)).train.rounds >= 1
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.slow
 def test_digits_are_trained_compared_and_reported(gossamer: Any, digits: Path) -> None:
     trained = gossamer("train", digits, *SHORT, "--set", "method.alpha=0.5", "--json")

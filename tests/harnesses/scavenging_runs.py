@@ -63,19 +63,21 @@ def drain(run: Cluster, worker: int | None) -> None:
     asyncio.run(ask())
 
 
-def come_and_go(run: Cluster) -> dict[str, Any]:
+def come_and_go(
+    run: Cluster, joining: int = NEWCOMERS, num_leaving: int = LEAVING
+) -> dict[str, Any]:
     """Let learners join the run of `RUN` and some of all leave it, and stop it; what was seen.
 
     One newcomer stands still while its state comes, until the others have gone on without it.
     """
     run.start_all()
     syncer, planned = run.syncers[0], list(run.workers.values())
-    for learner in range(LEARNERS):
+    for learner in range(len(planned)):
         has_merged(syncer, learner, 0)
     before = len(syncer.find("durable"))
     hold = {0: [("received:join", None)]}
     newcomers = [
-        run.start(100 + index, worker=None, hold=hold.get(index, [])) for index in range(NEWCOMERS)
+        run.start(100 + index, worker=None, hold=hold.get(index, [])) for index in range(joining)
     ]
     newcomers[0].wait("held")
     goes_on(planned)
@@ -87,7 +89,7 @@ def come_and_go(run: Cluster) -> dict[str, Any]:
     for place in places:
         has_merged(syncer, place, 0)
     everybody = {**dict(enumerate(planned)), **places}
-    leaving = [1, *sorted(places)[: LEAVING - 1]]
+    leaving = [1, *sorted(places)[: num_leaving - 1]]
     for place in leaving:
         drain(run, place)
     for place in leaving:

@@ -51,6 +51,7 @@ def start_and_kill(address: str, folder: Path, ways: Sequence[str]) -> list[Base
     return started
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.processes
 @pytest.mark.parametrize("ways", [("trainer", "trainer"), ("loop", "accelerate", "fabric")])
 def test_a_loop_trains_a_model_that_transformers_loads(

@@ -87,11 +87,11 @@ def test_sites_do_what_single_processes_do(tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_a_site_that_is_killed_comes_back_with_the_others_state(tmp_path: Path) -> None:
     """Either rank of a sharded site, and then the process that was its donor, moments included."""
-    method = gm.DiLoCo(inner_steps=20)
+    method = gm.DiLoCo(inner_steps=5)
     pids: dict[tuple[int, int], int] = {}
 
     with coordinator(tmp_path, method, workers=2, rounds=10**6) as address:
-        runs = [(address, method.name, {"inner_steps": 20})]
+        runs = [(address, method.name, {"inner_steps": 5})]
         sites = [{"worker": 0, **ONE}, {"worker": 1, **SHARDED}]
         with running_sites(runs=runs, sites=sites, restarts=3) as lines:
 

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from harnesses.processes import Cluster
-from harnesses.scavenging_runs import LEARNERS, NEWCOMERS, RUN, come_and_go
+from harnesses.scavenging_runs import RUN, come_and_go
+from harnesses.tiers import scheduled
 
 
-def test_five_join_and_three_leave_and_every_token_is_accounted_for(
-    cluster: Callable[..., Cluster],
+@pytest.mark.parametrize(("learners", "joining", "leaving"), [(2, 2, 2), *scheduled((4, 5, 3))])
+def test_learners_join_and_leave_and_every_token_is_accounted_for(
+    cluster: Callable[..., Cluster], learners: int, joining: int, leaving: int
 ) -> None:
-    seen = come_and_go(cluster(**RUN))
-    assert seen["joined"] == [LEARNERS + 1 + index for index in range(NEWCOMERS)]
+    run = cluster(**RUN | {"workers": learners, "deadline_s": 120.0, "keepalive_s": 80.0})
+    seen = come_and_go(run, joining, leaving)
+    assert seen["joined"] == [learners + 1 + index for index in range(joining)]
     assert seen["merged"] > 0
     assert seen["trained"] == (
         seen["merged"] + seen["discarded"] + seen["left_over"] - seen["unheard"]
