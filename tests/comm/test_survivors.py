@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.comm.collectives import average_survivors
+from gossamer.comm.collectives import average_survivors, continue_with
 from gossamer.comm.context import Context, Round
 from gossamer.comm.tags import DECISION, Tag
 from gossamer.comm.traffic import CONTROL
@@ -60,6 +60,19 @@ def test_workers_that_decide_on_different_survivors_do_not_wait_for_each_other()
     """Only worker 3 misses worker 4's contribution, and only worker 2 misses 3's list."""
     ends = last_segments(5, [(3, 4), (3, 2)], {4: 0.03, 3: 0.15})
     assert ends == {0: {0.5}, 1: {0.5}, 2: {2.0}}
+
+
+def test_workers_that_begin_with_different_survivors_do_not_wait_for_each_other() -> None:
+    async def work(ctx: Context, round_: Round) -> float:
+        group = (0, 1, 2, 3) if ctx.worker < 2 else (1, 2, 3)
+        values = torch.full((2 * SEGMENT,), float(ctx.worker))
+        continue_with(ctx, round_.tag("mix1"), round_.members.workers, group)
+        await average_survivors(ctx, round_, "mix1", values, group=group)
+        assert ctx.now() < DEADLINE_S / 10
+        return float(values.mean())
+
+    results = run_workers(4, work, network=Network(latency=0.02, deadline=DEADLINE_S)).results
+    assert results == {0: 0.5, 1: 0.5, 2: 2.5, 3: 2.5}
 
 
 def test_between_real_transports_a_split_fails_only_what_follows_from_it() -> None:

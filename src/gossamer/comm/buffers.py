@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gossamer.comm import buffer_marks
 from gossamer.comm.checks import checked
-from gossamer.comm.collectives import average_survivors
+from gossamer.comm.collectives import average_survivors, continue_with
 from gossamer.comm.context import Context, Round
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError
@@ -36,12 +36,14 @@ async def synchronise_buffers(ctx: Context, round_: Round, group: Sequence[int])
         await _agree(ctx, round_, group, replica.buffers, replica.counters)
         return
     marks = await ctx.compute(buffer_marks.marks_of, replica)
-    group = await average_survivors(
+    survivors = await average_survivors(
         ctx, round_, buffer_marks.KIND, marks, group=group, traffic=CONTROL
     )
-    of_floats, of_counters = buffer_marks.differing(replica, marks, len(group))
+    for kind in ("buffers", "counters"):
+        continue_with(ctx, round_.tag(kind), group, survivors)
+    of_floats, of_counters = buffer_marks.differing(replica, marks, len(survivors))
     floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
-    await _agree(ctx, round_, group, floats, counters)
+    await _agree(ctx, round_, survivors, floats, counters)
     scatter(replica.buffers, of_floats, floats)
     scatter(replica.counters, of_counters, counters)
 

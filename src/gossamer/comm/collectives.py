@@ -56,7 +56,7 @@ from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.receiving import Missed, receive_all, receive_contributions
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
-from gossamer.comm.tags import Tag
+from gossamer.comm.tags import GROUP, Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import (
     CollectiveFailed,
@@ -418,6 +418,14 @@ async def average_survivors(
         coding = await _methods_coding(ctx, kind, values, parts=parts, feedback=feedback)
     vector = await _with_coding(ctx, values, coding)
     return await _average_segments(ctx, round_.tag(kind), workers, vector, traffic, out=out)
+
+
+def continue_with(ctx: Context, tag: Tag, group: Sequence[int], survivors: Sequence[int]) -> None:
+    """Note that the exchange of `tag` is among the survivors of an earlier average of `group`.
+
+    Peers that know of other survivors are then not waited for.
+    """
+    ctx.note_survivors(tag._replace(phase=GROUP), group, survivors)
 
 
 async def _average_segments(

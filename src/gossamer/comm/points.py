@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS
-from gossamer.comm.collectives import all_reduce_until_complete, average_survivors
+from gossamer.comm.collectives import all_reduce_until_complete, average_survivors, continue_with
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.traffic import CONTROL
 from gossamer.sharding import elementwise
@@ -62,6 +62,7 @@ async def average_points(
         state.residuals[_LAST_MEAN] = await ctx.compute(copy_of, point)
     last = state.residuals[_LAST_MEAN]
     group, are_equal = await _compare(ctx, round_, f"{kind}_marks", last)
+    continue_with(ctx, round_.tag(kind), round_.members.workers, group)
     if not are_equal:
         await average_survivors(ctx, round_, kind, point, group=group, out=mean, coding=AS_IS)
         await ctx.compute(last.copy_, mean)

@@ -20,8 +20,11 @@ RENEWAL = 1 << 30
 PRESENCE = RENEWAL + 1
 """The phase of an empty message: its sender has come to an average, and waits for the receiver."""
 
-DECISION = PRESENCE + 1
-"""The first phase of the empty messages that announce survivors; see `gossamer.runtime.splits`."""
+GROUP = -1
+"""The phase of the decision on an average's group, which precedes all its messages."""
+
+DECISION = PRESENCE + 1 - GROUP
+"""Added to a decision's phase in the message that announces it; see `gossamer.runtime.splits`."""
 
 
 @dataclass(frozen=True, slots=True)

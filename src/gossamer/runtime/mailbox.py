@@ -21,7 +21,7 @@ from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.tags import DECISION, QUERY, RENEWAL, Tag
+from gossamer.comm.tags import DECISION, GROUP, QUERY, RENEWAL, Tag
 from gossamer.errors import CommError, LinkFailed, OutOfSync, PeerLost, TimedOut, check
 from gossamer.runtime.splits import Splits
 
@@ -138,7 +138,7 @@ class Mailbox(Generic[P]):
         incoming.state, tag = "arrived", incoming.key[1]
         if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
             average.renew()
-        if tag.phase >= DECISION:
+        if tag.phase >= DECISION + GROUP:
             self._split(self._splits.hear(incoming.key[0], tag))
         if tag.kind == QUERY and self.extender is not None and incoming.payload is not None:
             self.extender.on_query(incoming.key[0], tag, incoming.payload)

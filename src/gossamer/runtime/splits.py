@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from gossamer.comm.tags import DECISION, RENEWAL, Tag
 
-_FIRST_LISTS = 1  # the phase of the decision that also holds for all later segments
+_FIRST_LISTS = 1  # decisions up to this phase also hold for all later segments
 
 
 class Splits:
@@ -56,7 +56,7 @@ class Splits:
         return tag.phase < RENEWAL and any(
             tag.phase > lists.phase
             if tag.segment == lists.segment
-            else tag.segment > lists.segment and lists.phase == _FIRST_LISTS
+            else tag.segment > lists.segment and lists.phase <= _FIRST_LISTS
             for lists in self._announced_by(src, tag)
             if lists in self._own and self._own[lists][0] != self._announced[lists][src]
         )
