@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, Notice, notify
+from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, NoticeRecord, notify
 from harnesses.notices import Notices
 
 
@@ -35,7 +35,7 @@ def test_a_notice_is_printed_once_with_or_without_a_handler(
 def test_a_flood_is_counted_and_a_lasting_problem_is_shown_again(
     notices: Notices, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    channel, received = Channel(), list[Notice]()
+    channel, received = Channel(), list[NoticeRecord]()
     with channel.entered(), channel.connected(received.append):
         for index in range(500):
             notify("same", "text")
@@ -49,7 +49,7 @@ def test_a_flood_is_counted_and_a_lasting_problem_is_shown_again(
 
 
 def test_a_commands_newest_notices_wait_for_its_worker() -> None:
-    received: list[Notice] = []
+    received: list[NoticeRecord] = []
     with Channel().entered():
         for index in range(NOTICES_KEPT + 5):
             notify("early", str(index), severity="info")
@@ -58,7 +58,7 @@ def test_a_commands_newest_notices_wait_for_its_worker() -> None:
 
 
 def test_a_foreign_thread_speaks_for_the_only_worker_and_not_for_one_of_two() -> None:
-    received: list[Notice] = []
+    received: list[NoticeRecord] = []
     with ThreadPoolExecutor(1) as thread, Channel().connected(received.append):
         thread.submit(notify, "alone", "").result()
         with Channel().connected(received.append):

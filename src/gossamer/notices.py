@@ -35,7 +35,7 @@ _current: ContextVar[Channel | None] = ContextVar("notices", default=None)
 _connected: list[Channel] = []
 
 
-class Notice(NamedTuple):
+class NoticeRecord(NamedTuple):
     """A notice, or with `repeats` the newest of so many that were not shown."""
 
     code: str
@@ -43,7 +43,7 @@ class Notice(NamedTuple):
     severity: Severity = "warning"
     repeats: int = 0
 
-    def shortened(self) -> Notice:
+    def shortened(self) -> NoticeRecord:
         """Return the notice within the limits of the coordinator's messages."""
         text = printable(self.text.partition("\nTraceback")[0])  # a site's code stays there
         cut = text if len(text) <= TEXT_MAX else text[: TEXT_MAX - 3] + "..."
@@ -68,7 +68,7 @@ def notify(code: str, text: str, *, severity: Severity = "warning") -> None:
         severity: "info" needs no action; with "error" work or results are being lost.
     """
     if (channel := current_channel()) is None:
-        log_notice(Notice(code, text, severity))
+        log_notice(NoticeRecord(code, text, severity))
     else:
         channel.notify(code, text, severity=severity)
 
@@ -94,11 +94,11 @@ class Channel:
 
     def __init__(self, *, inherits: bool = False) -> None:
         earlier = _current.get() if inherits else None
-        self._kept: deque[Notice] = deque(earlier._kept if earlier else (), NOTICES_KEPT)
+        self._kept: deque[NoticeRecord] = deque(earlier._kept if earlier else (), NOTICES_KEPT)
         self._lock = threading.RLock()  # a signal's handler may notify too
         self._shown: dict[str, dict[str, float]] = {}  # the time, by code and text
-        self._repeats: dict[str, Notice] = {}  # by code, since `flush`
-        self._receiver: Callable[[Notice], object] | None = None
+        self._repeats: dict[str, NoticeRecord] = {}  # by code, since `flush`
+        self._receiver: Callable[[NoticeRecord], object] | None = None
         self._flushed_s = time.monotonic()
         self.is_closed = False
         self.listener: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
@@ -125,7 +125,7 @@ class Channel:
         self.listener = lambda kind, fields: None
 
     @contextmanager
-    def connected(self, receiver: Callable[[Notice], object]) -> Iterator[None]:
+    def connected(self, receiver: Callable[[NoticeRecord], object]) -> Iterator[None]:
         """Pass the notices so far to `receiver`, and then each new one in its own thread."""
         with self._lock:
             self._receiver, kept = receiver, list(self._kept)
@@ -141,7 +141,7 @@ class Channel:
 
     def notify(self, code: str, text: str, *, severity: Severity = "warning") -> None:
         """Log a notice and pass it on, or count it as a repeat."""
-        notice = Notice(code, text, severity)
+        notice = NoticeRecord(code, text, severity)
         with self._lock:
             if severity != "info" and self._is_repeat(notice):
                 repeats = self._repeats.get(code, notice).repeats + 1
@@ -170,7 +170,7 @@ class Channel:
         for notice in repeats.values():
             receiver(notice)
 
-    def _is_repeat(self, notice: Notice) -> bool:
+    def _is_repeat(self, notice: NoticeRecord) -> bool:
         now_s = time.monotonic()
         earlier = self._shown.get(notice.code, {})
         shown = {text: at_s for text, at_s in earlier.items() if now_s - at_s < QUIET_S}
@@ -197,7 +197,7 @@ class StderrHandler(logging.Handler):
 _STDERR = StderrHandler()
 
 
-def log_notice(notice: Notice) -> None:
+def log_notice(notice: NoticeRecord) -> None:
     """Only log a notice: for what reaches the journal as an event of its own kind."""
     level = _LEVELS[notice.severity]
     if _log.isEnabledFor(max(level, logging.WARNING)):  # the default level must hide no wait

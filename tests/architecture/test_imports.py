@@ -108,7 +108,7 @@ RIVALS = "gossamer.methods.rivals"
 
 # The wall clock and unseeded randomness: only in real processes and in what users watch.
 CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
-MAY_SEE_THE_CLOCK = {"cli.py", "commands", "report", "cluster", "launch"}
+MAY_SEE_THE_CLOCK = {"cli.py", "notices.py", "commands", "report", "cluster", "launch"}
 
 
 @functools.cache  # several tests read each file

@@ -198,7 +198,10 @@ def test_who_comes_too_late_fails_alone_and_no_launched_run(
     capfd.readouterr()
     run_process(process, "127.0.0.1:1", tied=True, json=False)
     told = parse_event(capfd.readouterr().out.encode())
-    assert told == ("warning", {"message": "the run has ended"})
+    assert told == (
+        "warning",
+        {"message": "the run has ended", "code": "too_late", "severity": "warning"},
+    )
 
 
 @pytest.mark.parametrize(

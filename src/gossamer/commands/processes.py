@@ -28,7 +28,7 @@ from gossamer.commands.options import (
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
-from gossamer.notices import notify
+from gossamer.notices import NoticeRecord, notify
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
 from gossamer.utils.debug_log import PrintableFormatter
@@ -490,7 +490,9 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
     except TooLate as error:
         if not tied:
             raise
-        process.notices.notify("too_late", str(error))  # the launcher has the others' results
+        emit_to_launcher(
+            *NoticeRecord("too_late", str(error)).event()
+        )  # it has the others' results
         return
     except (Interrupted, RunFailed) as error:
         if process.summary is not None:  # spoilt, and written all the same

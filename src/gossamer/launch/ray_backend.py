@@ -21,7 +21,7 @@ from gossamer.events import Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess
-from gossamer.notices import Notice
+from gossamer.notices import NoticeRecord
 from gossamer.utils.debug_log import LOG_VARIABLE
 from gossamer.utils.shell import needs_extra
 
@@ -204,7 +204,7 @@ class _RayProcess:
         starting = asyncio.ensure_future(self._actor.start.remote())
         done, _ = await asyncio.wait([starting], timeout=PLACED_S)
         if not done:
-            self._emit(*Notice("no_room", self._no_room_message()).event())
+            self._emit(*NoticeRecord("no_room", self._no_room_message()).event())
         host = str(await starting)
         self._is_started = True
         return host

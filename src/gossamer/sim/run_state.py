@@ -24,7 +24,7 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
-from gossamer.notices import Notice
+from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -328,10 +328,12 @@ class RunState:
             self.history.append({"kind": kind, **fields})
         self.listener.on_event(kind, fields)
 
-    def notify(self, code: str, text: str, **more: bool) -> None:
+    def notify(self, code: str, text: str, *, is_advice: bool = False) -> None:
         """Report a problem of the simulated run; the listener decides whether the user sees it."""
-        kind, fields = Notice(code, text).event()
-        self.emit(kind, {**fields, **more, "time_s": self.loop.time()})
+        kind, fields = NoticeRecord(code, text).event()
+        if is_advice:
+            fields["is_advice"] = True
+        self.emit(kind, {**fields, "time_s": self.loop.time()})
 
     def advise(self, code: str, text: str) -> None:
         """Warn of a bottleneck or a mistake in a method, which may cause other warnings."""

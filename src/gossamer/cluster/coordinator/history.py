@@ -27,7 +27,7 @@ from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Age, EventBatch, HistoryPage
 from gossamer.metrics import METRICS
-from gossamer.notices import Notice
+from gossamer.notices import NoticeRecord
 from gossamer.utils.files import to_json
 from gossamer.utils.thinning import thinned
 
@@ -190,7 +190,8 @@ class History:
                 if missing := event.number - number - 1:
                     text = f"the history lacks {missing} events of this process"
                     self._insert(
-                        db, {**row, **Notice("history_gap", text).event()[1], "kind": "warning"}
+                        db,
+                        {**row, **NoticeRecord("history_gap", text).event()[1], "kind": "warning"},
                     )
                 number = event.number
                 row = {**event.fields, **row}

@@ -109,7 +109,7 @@ from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
-from gossamer.notices import Channel, Notice, notify
+from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 
 KEPT_EVENTS = 10  # in the status
@@ -478,7 +478,7 @@ class Coordinator:
         if self._listener is not None:
             self._listener(kind, fields)
 
-    def _store_notice(self, notice: Notice) -> None:
+    def _store_notice(self, notice: NoticeRecord) -> None:
         if not self._is_closed:
             kind, fields = notice.shortened().event()
             if kind == "warning" and not notice.repeats:

@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from gossamer.notices import Channel, Notice, log_notice
+from gossamer.notices import Channel, NoticeRecord, log_notice
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 
 
@@ -29,9 +29,9 @@ class ListenerThread:
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
         """Queue an event for the listener, unless it is closed."""
         if kind == "disk":
-            log_notice(Notice(kind, fields["message"], "info"))
+            log_notice(NoticeRecord(kind, fields["message"], "info"))
         elif kind in GUARD_EVENTS:
-            log_notice(Notice(kind, alarm_line(kind, fields)))
+            log_notice(NoticeRecord(kind, alarm_line(kind, fields)))
         with suppress(RuntimeError):
             self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
 

@@ -200,10 +200,8 @@ def join(
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
     and for a scheduler without its optimizer.
     """
-    start_debug_log()
+    listener = _begin_reporting(events)
     supervise_program()
-    listener = ListenerThread(events)
-    listener.notices.enter()
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
     check_evaluate(evaluate)
@@ -245,6 +243,14 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerThread:
+    """Start the debug log, and take this thread's notices for a new worker."""
+    start_debug_log()
+    listener = ListenerThread(events)
+    listener.notices.enter()
+    return listener
 
 
 def _engine_for(

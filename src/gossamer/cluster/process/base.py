@@ -57,7 +57,7 @@ from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
 from gossamer.methods.gasloc_first import waits_for_slow_links
-from gossamer.notices import Channel, Notice, notify
+from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
@@ -686,7 +686,7 @@ class Process(Participant):
             self._client.outbox.put(kind, fields, self._entered.generation)
         listener(kind, fields)
 
-    def _pass_on(self, notice: Notice) -> None:
+    def _pass_on(self, notice: NoticeRecord) -> None:
         """Add a notice to the journal, and queue it for the coordinator; in any thread."""
         if (journal := self._journal) is not None:
             journal.on_event(*notice.event())
