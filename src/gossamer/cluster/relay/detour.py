@@ -88,11 +88,15 @@ class Detour:
 
     async def _accept(self, server: socket.socket) -> None:
         try:
-            self._tasks.start(self._connect(server.accept()[0]))
+            local, _ = server.accept()
         except BlockingIOError:
             return
         except OSError:  # the caller has left, or there are no file descriptors
             await asyncio.sleep(0.05)
+        else:
+            # A task that is cancelled before its first step cannot close the socket itself.
+            task = self._tasks.start(self._connect(local))
+            task.add_done_callback(lambda done: local.close() if done.cancelled() else None)
 
     async def _connect(self, local: socket.socket) -> None:
         try:
