@@ -291,7 +291,7 @@ class Restored(TypedDict):
     """The takeover of a worker's run by a coordinator without a store."""
 
     run_id: str
-    worker: int
+    worker: int | None
 
 
 class Rejoining(TypedDict):

@@ -49,7 +49,7 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
-from gossamer.events import Lost
+from gossamer.events import Lost, ProcessTotals
 from gossamer.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import FIRST_STEP_S
@@ -523,7 +523,7 @@ class Process(Participant):
             if self._copies is not None and journal.path.is_file():
                 self._copies.push()
 
-    def totals(self) -> dict[str, Any]:
+    def totals(self) -> ProcessTotals:
         """Return this process's sums for the summary."""
         return self.progress.totals()
 

@@ -680,16 +680,16 @@ class WorkerProcess(Process, Worker):
         self._evaluator.compare_losses(self._advise)
         if self._keeper is not None:
             self._keeper.tell_need(ctx.num_rounds, every)
-        fields: Boundary = {
-            "round": index,
-            "loss": progress.loss,
-            "utilization": progress.utilization(),
-            "goodput": self._goodput(),
-            "digest": await self._event_digest(state),
-            "activity": ctx.round_activity,
-            "logged": self.logged.take(),
+        fields = Boundary(
+            round=index,
+            loss=progress.loss,
+            utilization=progress.utilization(),
+            goodput=self._goodput(),
+            digest=await self._event_digest(state),
+            activity=ctx.round_activity,
+            logged=self.logged.take(),
             **progress.totals(),
-        }
+        )
         metrics = {
             "learning_rate": float(self._replica.learning_rate),
             "update_norm": self._judge.round_norm,
