@@ -9,6 +9,7 @@ from unittest import mock
 
 from gossamer.membership import state_machine
 from gossamer.membership.records import MemberRecord, overdue
+from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.state_machine import Membership
 from gossamer.sim.worker import SimWorker
 
@@ -50,7 +51,8 @@ def hung_workers_join_again() -> Iterator[None]:
         yield
 
 
-def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
+@contextmanager
+def goes_back_to_old_checkpoints() -> Iterator[None]:
     """A run that is started again goes on from the round that most workers have.
 
     Those that were lost long before count as well.
@@ -66,7 +68,11 @@ def goes_back_to_old_checkpoints() -> AbstractContextManager[Any]:
         chosen = max(rounds, key=lambda index: (rounds.count(index), index))
         return {worker: chosen for worker, own in held.items() if chosen in own}
 
-    return mock.patch.object(state_machine, "rounds_to_resume_from", defective)
+    with (
+        mock.patch.object(state_machine, "rounds_to_resume_from", defective),
+        mock.patch.object(SavedRounds, "setback", return_value=None),
+    ):
+        yield
 
 
 def broken_links_are_not_seen() -> AbstractContextManager[Any]:

@@ -149,6 +149,9 @@ def random_progress_case(seed: int) -> ProgressCase:
         silent = _silent_fault(draw, peers, start=start_s, duration=span_s)
         deadline_s = SHORT_DEADLINE_S
         quiet_s = max(quiet_s, start_s + span_s) + deadline_s
+    elif name == "async_diloco" and crashes[-1].worker == workers:  # a gap that failures.md lists
+        deadline_s = SHORT_DEADLINE_S
+        quiet_s += deadline_s
     network = Network(latency=0.02, pairs=pairs, deadline=deadline_s)
     return ProgressCase(seed, method, workers, network, Faults(crashes=crashes, **silent), quiet_s)
 
