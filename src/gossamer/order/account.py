@@ -1,0 +1,94 @@
+"""A site's account of the data order: the places that it holds, and those that are done."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from gossamer.order.division import Batching, Division
+from gossamer.order.messages import Answer, Claim, Grant, Wish
+from gossamer.order.ranges import NONE, Ranges
+
+division_from_json = TypeAdapter(Division).validate_python
+
+
+def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, Ranges]:
+    """Return the division and the places that are done, from an `Account.state`.
+
+    Without a state of this dataset, the order continues as if it had been used up to `step`.
+    """
+    if saved and (old := division_from_json(saved["division"])).batching.examples == batching.examples:
+        return old, Ranges.of(saved["done"])
+    new = Division.of(batching)
+    return new, new.due_by(step)
+
+
+class Account:
+    """The account of one worker, from its entry into the run on.
+
+    Attributes:
+        claim: what the coordinator is told, without a wish.
+        answer: the coordinator's newest.
+    """
+
+    def __init__(self, worker: int, claim: Claim) -> None:
+        self._worker = worker
+        self.claim = claim
+        self.answer = Answer()
+        self._due = 0  # of the newest grant
+
+    def state(self) -> dict[str, Any]:
+        """Return what a checkpoint or a joiner needs, as JSON."""
+        return {"division": asdict(self.claim.division), "done": self.claim.done}
+
+    def take(self, answer: Answer) -> None:
+        """Enter the coordinator's answer."""
+        self.answer = answer
+        claim, division = self.claim, answer.division
+        if division is None:
+            return
+        done = Ranges.of(claim.done + answer.done) | division.due_by(division.first_step)
+        self.claim = replace(
+            claim,
+            division=division,
+            batching=division.batching,
+            step=claim.step if division == claim.division else division.first_step,
+            done=done.spans,
+        )
+        self._hold(answer.grant)
+
+    def complete_round(self, index: int, step: int, trained: Ranges, skipped: Ranges) -> None:
+        """Enter a boundary: what was `trained` is in the model, and what was `skipped` is free."""
+        done = Ranges(self.claim.done) | trained
+        held = Ranges(self.claim.held) - done - skipped
+        self.claim = replace(
+            self.claim,
+            round=index,
+            step=step,
+            done=done.spans,
+            held=held.spans,
+            is_behind=bool(skipped),
+        )
+
+    def grant_alone(self, wish: Wish) -> Grant:
+        """Return the next places of an asynchronous site's shard, as the coordinator is away."""
+        claim, division = self.claim, self.claim.division
+        if not claim.is_asynchronous:
+            return Grant()
+        taken = Ranges.of(claim.done + claim.held + self.answer.taken)
+        site, places = self._worker % len(division.batching.sizes), NONE
+        due = max(self._due - 1, division.first_step) if self._due else claim.step
+        while not places and due < wish.until:
+            start, epoch = due, division.epoch_at(due)
+            due = min(wish.until, due + (wish.steps or 1), division.end_of(epoch))
+            places = division.shard(site, min(start, division.end_of(epoch - 1)), due) - taken
+        grant = Grant(places.spans, due)
+        self._hold(grant)
+        return grant
+
+    def _hold(self, grant: Grant) -> None:
+        if grant.places:
+            self._due = grant.due
+            self.claim = replace(self.claim, held=Ranges.of(self.claim.held + grant.places).spans)

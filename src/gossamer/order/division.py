@@ -1,0 +1,126 @@
+"""The division of each epoch into the sites' shards, and the step by which each place is due."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from gossamer.order.ranges import NONE, Ranges, Spans
+
+
+@dataclass(frozen=True)
+class Batching:
+    """The dataset's size and the sites' batches, as the programs have declared them.
+
+    Args:
+        sizes: examples in one step of each planned site, over its ranks and accumulated batches.
+        least: examples that a step needs to leave no batch of any rank empty.
+        drops_last: an epoch leaves out the examples that do not fill a step of all sites.
+    """
+
+    examples: int
+    sizes: tuple[int, ...]
+    least: int = 1
+    drops_last: bool = False
+
+    def __post_init__(self) -> None:
+        if min(self.examples, self.least, len(self.sizes), *self.sizes) < 1 or not self.epoch_steps:
+            raise ValueError(f"{self} has no step")
+
+    def steps_for(self, examples: int) -> int:
+        """Return the steps in which all sites together pass so many examples."""
+        steps, rest = divmod(examples, sum(self.sizes))
+        return steps + (rest > 0 and not self.drops_last)
+
+    @property
+    def epoch_steps(self) -> int:
+        """The steps of a whole epoch."""
+        return self.steps_for(self.examples)
+
+
+@dataclass(frozen=True)
+class Division:
+    """The shards of all epochs from `first_step` on.
+
+    Args:
+        stride: sites at the run's beginning; see `permutation.strided`.
+        rest: the places up to the end of `first_epoch` that were left at `first_step`.
+        skipped_steps: the steps whose data rollbacks had skipped by then.
+    """
+
+    batching: Batching
+    stride: int
+    rest: Spans
+    first_step: int = 0
+    first_epoch: int = 0
+    skipped_steps: int = 0
+
+    @classmethod
+    def of(cls, batching: Batching) -> Division:
+        """Return the division of a new run."""
+        return cls(batching, len(batching.sizes), ((0, batching.examples),))
+
+    def end_of(self, epoch: int) -> int:
+        """Return the step at which an epoch is over."""
+        if epoch < self.first_epoch:
+            return self.first_step
+        first_end = self.first_step + self.batching.steps_for(len(Ranges(self.rest)))
+        return first_end + (epoch - self.first_epoch) * self.batching.epoch_steps
+
+    def epoch_at(self, step: int) -> int:
+        """Return the epoch that a step belongs to."""
+        beyond = step - self.end_of(self.first_epoch)
+        return self.first_epoch + max(0, 1 + beyond // self.batching.epoch_steps)
+
+    def dropped(self, epoch: int) -> Ranges:
+        """Return the places of an epoch that are in no shard, because of `drops_last`."""
+        places = self._places(epoch)
+        used = self.batching.steps_for(len(places)) * sum(self.batching.sizes)
+        return places.part(used, len(places))
+
+    def shard(self, site: int, start: int, stop: int) -> Ranges:
+        """Return the places of a planned site for the steps of `range(start, stop)`."""
+        epochs = range(self.epoch_at(start), self.epoch_at(stop - 1) + 1)
+        return Ranges.union(self._shard_in(epoch, site, start, stop) for epoch in epochs)
+
+    def due_by(self, step: int) -> Ranges:
+        """Return the places of all sites for the steps before `step`."""
+        epoch = self.epoch_at(max(self.first_step, step - 1))
+        earlier = Ranges.between(0, (epoch + 1) * self.batching.examples) - self._places(epoch)
+        sites = range(len(self.batching.sizes))
+        return Ranges.union([earlier, *(self._shard_in(epoch, site, 0, step) for site in sites)])
+
+    def again(self, batching: Batching, done: Ranges, step: int, *, rescales: bool) -> Division:
+        """Return a division of the places that are left, for other sites or batches.
+
+        Args:
+            step: the run's step.
+            rescales: the run's step becomes the one that it would be had these batches been used
+                from the beginning, as the program derives its schedule from `len(loader)`.
+        """
+        newest = done.spans[-1][1] - 1 if done.spans else 0
+        epoch = newest // batching.examples
+        rest = Ranges.between(0, (epoch + 1) * batching.examples) - done
+        if rescales:
+            step = max(0, (epoch + 1) * batching.epoch_steps - batching.steps_for(len(rest)))
+        return replace(self, batching=batching, rest=rest.spans, first_step=step, first_epoch=epoch)
+
+    def _places(self, epoch: int) -> Ranges:
+        if epoch <= self.first_epoch:
+            return Ranges(self.rest) if epoch == self.first_epoch else NONE
+        return Ranges.between(epoch * self.batching.examples, (epoch + 1) * self.batching.examples)
+
+    def _shard_in(self, epoch: int, site: int, start: int, stop: int) -> Ranges:
+        places, sizes = self._places(epoch), self.batching.sizes
+        steps, size, total = self.batching.steps_for(len(places)), sizes[site], sum(sizes)
+        count = min(len(places), steps * total)
+        lengths = [count * own // total for own in sizes]
+        spare = count - sum(lengths)  # one more for each of the first sites
+        first, length = sum(lengths[:site]) + min(site, spare), lengths[site] + (site < spare)
+
+        def offset(step: int) -> int:
+            # The steps before the last one leave it enough examples, if they can spare them.
+            number = min(steps, max(0, step - self.end_of(epoch - 1)))
+            reserved = (steps - number) * min(self.batching.least, length // max(1, steps))
+            return first + min(number * size, length - reserved)
+
+        return places.part(offset(start), offset(stop))

@@ -1,0 +1,127 @@
+"""The coordinator's side of the data order: it grants the places that no site has."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+
+from gossamer.order.division import Division
+from gossamer.order.messages import Answer, Claim, Grant, Wish
+from gossamer.order.ranges import NONE, Ranges
+
+_ROUNDS_KEPT = 3  # behind the slowest site; a run that resumes there still learns what was done
+
+
+@dataclass(frozen=True)
+class Sites:
+    """The membership, as far as the ledger needs it.
+
+    Args:
+        incarnations: of the workers that have a state or are receiving one.
+        running: those of them that have one.
+        present: those that take part in the claim's round.
+    """
+
+    incarnations: Mapping[int, int]
+    running: Collection[int]
+    present: Collection[int]
+
+
+class DataLedger:
+    """The sites' newest claims. It is not stored, as the next claims rebuild it."""
+
+    def __init__(self) -> None:
+        self._division: Division | None = None
+        self._claims: dict[int, Claim] = {}
+        self._incarnations: dict[int, int] = {}
+        self._served: dict[int, int] = {}  # by worker: the step up to which it has had its share
+        self._done: dict[int, Ranges] = {}  # by round
+
+    def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
+        """Enter a worker's claim, and grant its wish as far as places are free."""
+        self._enter(worker, claim, sites)
+        has_all = self._claims.keys() >= set(sites.running)
+        self._division = division = self._division or self._divided(claim, has_all=has_all)
+        if division is None:
+            return Answer()
+        taken = Ranges.union(self._done.values()) | division.due_by(division.first_step)
+        taken |= Ranges.union(Ranges.of(other.held) for other in self._claims.values())
+        grant = Grant()
+        if has_all and claim.wish is not None:
+            grant = self._grant(worker, claim.wish, taken, sites)
+            self._claims[worker] = replace(claim, held=claim.held + grant.places)
+            taken |= Ranges(grant.places)
+        done = Ranges.union(own for index, own in self._done.items() if index <= claim.round)
+        return Answer(
+            division=division,
+            done=done.spans,
+            taken=taken.spans,
+            grant=grant,
+            overdue=len(self._free(claim, claim.step, taken, sites)),
+            has_all=has_all,
+            is_settled=has_all and all(own.round >= claim.round for own in self._claims.values()),
+        )
+
+    def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
+        for other, incarnation in list(self._incarnations.items()):
+            if sites.incarnations.get(other) != incarnation:
+                del self._claims[other], self._incarnations[other]
+                self._served.pop(other, None)
+        if not self._claims:  # the run begins again, without what was trained after this state
+            last = claim.round if claim.division == self._division else -1
+            self._done = {index: own for index, own in self._done.items() if index <= last}
+            self._division = None
+        self._claims[worker] = claim
+        self._incarnations[worker] = sites.incarnations[worker]
+        self._done[claim.round] = self._done.get(claim.round, NONE) | Ranges.of(claim.done)
+        oldest = min(other.round for other in self._claims.values()) - _ROUNDS_KEPT
+        old = [self._done.pop(index) for index in list(self._done) if index <= oldest]
+        self._done[oldest] = Ranges.union(old)
+
+    def _divided(self, claim: Claim, *, has_all: bool) -> Division | None:
+        """Return the run's division; None if it changes, and some sites' accounts are missing."""
+        old = claim.division
+        skipped = claim.skipped_steps - old.skipped_steps
+        if old.batching == claim.batching and not skipped:
+            return old
+        if not has_all:
+            return None
+        step = min(other.step for other in self._claims.values())
+        done = Ranges.union(self._done.values())
+        if skipped > 0:
+            done |= old.due_by(step + skipped)
+        new = old.again(claim.batching, done, step, rescales=claim.rescales and not skipped)
+        return replace(new, skipped_steps=claim.skipped_steps)
+
+    def _free(self, claim: Claim, until: int, taken: Ranges, sites: Sites) -> Ranges:
+        """Return the places that are due by a step, and that no site has or will train."""
+        division = self._division
+        assert division is not None
+        free = division.due_by(until) - taken - division.dropped(division.epoch_at(until - 1) - 1)
+        for site in () if claim.is_asynchronous else range(len(division.batching.sizes)):
+            if site in self._claims or site in sites.present:
+                free -= division.shard(site, self._claims.get(site, claim).step, until)
+        return free
+
+    def _grant(self, worker: int, wish: Wish, taken: Ranges, sites: Sites) -> Grant:
+        claim, division = self._claims[worker], self._division
+        assert division is not None
+
+        def free(until: int) -> Ranges:
+            return self._free(claim, until, taken, sites)
+
+        if wish.steps is None:
+            self._served[worker] = wish.until
+            claims = self._claims.items()
+            able = [site for site, own in claims if not own.is_behind] or [*self._claims]
+            sharers = 1 + sum(self._served.get(site, 0) < wish.until for site in able)
+            steps = -(-len(free(wish.until)) // (wish.size * sharers)) if worker in able else 0
+            return Grant(free(wish.until).part(0, steps * wish.size).spans, wish.until)
+        # The earliest places, of one epoch, so that all shards advance together.
+        count = wish.steps * wish.size
+        first = bisect_left(range(wish.until), 1, key=lambda step: len(free(step)))
+        end = min(wish.until, division.end_of(division.epoch_at(first - 1)))
+        due = bisect_left(range(end), count, lo=first, key=lambda step: len(free(step)))
+        earlier = free(due - 1)
+        return Grant((earlier | (free(due) - earlier).part(0, count - len(earlier))).spans, due)

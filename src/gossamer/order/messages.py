@@ -1,0 +1,78 @@
+"""The messages between a site's account and the coordinator's ledger."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossamer.order.division import Batching, Division
+from gossamer.order.ranges import Spans
+
+
+@dataclass(frozen=True)
+class Wish:
+    """A site's request for places that are due by the step `until`.
+
+    Args:
+        size: examples in one of the site's steps.
+        steps: how many it wants; None: an even share, beside the sites that have yet to ask.
+    """
+
+    until: int
+    size: int
+    steps: int | None = None
+
+
+@dataclass(frozen=True)
+class Grant:
+    """Places for a site to train, which are due by the step `due`."""
+
+    places: Spans = ()
+    due: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Claim:
+    """A site's whole account, so that a coordinator can lose its ledger at any time.
+
+    Args:
+        division: the one that the site's state was trained with.
+        batching, skipped_steps, rescales: what a run that begins again is divided for.
+        round, step: of the site's last boundary. Its own shard is reserved for it from there on.
+        done: the places that it knows to be trained, by any site, up to that round.
+        held: the places that it was granted, and that are not done.
+        is_behind: its method has skipped steps in that round, so it wants no others' places.
+    """
+
+    division: Division
+    batching: Batching
+    skipped_steps: int = 0
+    rescales: bool = False
+    is_asynchronous: bool = False
+    round: int
+    step: int
+    done: Spans
+    held: Spans = ()
+    is_behind: bool = False
+    wish: Wish | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Answer:
+    """The ledger's answer to a claim.
+
+    Args:
+        division: the run's; None until it is decided.
+        done: as in `Claim`, up to the claim's round.
+        taken: the places that are done in any round, or that a site holds.
+        overdue: the number of places that were due by the claim's step, and that nobody has.
+        has_all: every site that trains has sent a claim; nothing is granted before.
+        is_settled: they have all completed the claim's round.
+    """
+
+    division: Division | None = None
+    done: Spans = ()
+    taken: Spans = ()
+    grant: Grant = Grant()  # noqa: RUF009 (it is frozen)
+    overdue: int = 0
+    has_all: bool = False
+    is_settled: bool = False

@@ -1,0 +1,209 @@
+"""A site's next steps with their places, and the run's step that follows from them.
+
+All ranks of a site have equal queues, as `ask` gives them the same grants.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Callable
+from dataclasses import dataclass
+from fractions import Fraction
+
+from gossamer.order.division import Division
+from gossamer.order.messages import Grant, Wish
+from gossamer.order.ranges import NONE, Ranges
+
+GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
+
+
+@dataclass(eq=False)
+class QueuedStep:
+    """The places of one of the site's steps, which is to be done by the run's step `due`."""
+
+    places: Ranges
+    epoch: int
+    due: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueSettings:
+    """The site and the run that a queue is for.
+
+    Args:
+        size: examples in one of the site's steps.
+        step: the run's step at a boundary, from which the queue begins.
+        last_step: the run's step at its end.
+        prefetched: steps that the site's loader prepares ahead.
+    """
+
+    division: Division
+    site: int
+    size: int
+    step: int
+    last_step: int
+    inner_steps: int
+    prefetched: int = 0
+
+
+class StepQueue:
+    """The queue of a synchronous site: its shard, and in each round a share of what is overdue.
+
+    The steps up to the end of a round or an epoch are a *stretch*. The run's step advances evenly
+    over a stretch, by one for each of the site's steps unless places were added.
+
+    Attributes:
+        step: the run's step, of which the site's next step is a part.
+        num_drawn: the first queued steps, of which the loop has batches; they keep their order.
+        trained, skipped: the places since the last `end_round`.
+    """
+
+    def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
+        self.settings = settings
+        self.step = self._queued_to = self._opened_to = min(settings.step, settings.last_step)
+        self.num_drawn = 0
+        self.trained = self.skipped = NONE
+        self._ask = ask
+        self._queued: list[QueuedStep] = []
+        self._exact = Fraction(self.step)
+        self._closed_epoch = -1
+        self._grant_steps = max(2, min(GRANT_STEPS_MAX, settings.inner_steps // 4))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the site has done its last step."""
+        return self.step >= self.settings.last_step
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the site's next step is sure to advance the run's step by one."""
+        head = self.peek(0)
+        return head is None or 1 < self._count_to(head.due) == head.due - self._exact
+
+    def peek(self, index: int) -> QueuedStep | None:
+        """Return a queued step, without asking anybody; None if it is not known."""
+        while index >= len(self._queued) and self._queue_shard():
+            pass
+        return self._queued[index] if index < len(self._queued) else None
+
+    def prepare(self) -> None:
+        """Ask for places before a step, if it begins a stretch."""
+        head = self.peek(0)
+        if head is not None and head.due > self._opened_to:
+            self._opened_to = head.due
+            self._add(head, None)
+
+    def top_up(self, index: int) -> None:
+        """Ask for what is left of an epoch, if the queued step `index` would be its last."""
+        own, after = self._queued[index], self.peek(index + 1)
+        is_last = (after is None or after.epoch > own.epoch) and own.epoch > self._closed_epoch
+        if is_last and not self._add(own, self._grant_steps):
+            self._closed_epoch = own.epoch
+
+    def advance(self) -> None:
+        """Count the first queued step as trained."""
+        self.top_up(0)
+        self._pop()
+        self.step = math.floor(self._exact)
+
+    def skip_to(self, step: int) -> None:
+        """Give up the steps before a boundary, as the method does for a straggler."""
+        step = min(step, self.settings.last_step)
+        if step <= self.step:
+            return
+        while self._queued_to <= step and self._queue_shard():
+            pass
+        drawn, count = self.num_drawn, self._count_to(step)
+        self.skipped |= Ranges.union(own.places for own in self._queued[drawn:count])
+        for own in self._queued[:count]:
+            own.due = self._stretch_end(step)
+        del self._queued[drawn:count]
+        self.step, self._exact = step, Fraction(step)
+
+    def end_round(self) -> tuple[Ranges, Ranges]:
+        """Return the places that were trained and skipped in a round, and forget them."""
+        places = self.trained, self.skipped
+        self.trained = self.skipped = NONE
+        return places
+
+    def _pop(self) -> None:
+        head = self._queued[0]
+        self._exact += (head.due - self._exact) / self._count_to(head.due)
+        self.trained |= head.places | self.settings.division.dropped(head.epoch)
+        self.num_drawn = max(0, self.num_drawn - 1)
+        del self._queued[0]
+
+    def _count_to(self, due: int) -> int:
+        return bisect_right(self._queued, due, key=lambda own: own.due)
+
+    def _stretch_end(self, step: int) -> int:
+        run, division = self.settings, self.settings.division
+        round_end = step + run.inner_steps - (step - run.step) % run.inner_steps
+        return min(round_end, division.end_of(division.epoch_at(step)), run.last_step)
+
+    def _queue_shard(self) -> bool:
+        """Queue the site's own places of one more stretch; return False after the last."""
+        run, division, start = self.settings, self.settings.division, self._queued_to
+        self._queued_to = due = self._stretch_end(start)
+        epoch = division.epoch_at(start)
+        for step in range(start, due):
+            # As under DDP, a shard with fewer examples than steps repeats one.
+            places = division.shard(run.site, step, step + 1) or division.shard(0, step, step + 1)
+            self._queued += [QueuedStep(part, epoch, due) for part in places.chunks(run.size)]
+        return due > start
+
+    def _add(self, beside: QueuedStep, steps: int | None) -> bool:
+        """Ask for overdue places, and queue them in the stretch of a step; return if any came."""
+        size = self.settings.size
+        parts = Ranges.of(self._ask(Wish(beside.due, size, steps)).places).chunks(size)
+        at = max(self.num_drawn, self._count_to(beside.due))
+        before = self._queued[at - 1]
+        self._queued[at:at] = [QueuedStep(part, before.epoch, before.due) for part in parts]
+        return bool(parts)
+
+
+class AsynchronousQueue(StepQueue):
+    """The queue of a site that asks for all of its places; the run's step follows their `due`."""
+
+    _epoch = 0
+
+    @property
+    def is_regular(self) -> bool:
+        return False
+
+    def prepare(self) -> None:
+        if not self.is_over:
+            self._fill(self.num_drawn)
+            if not self._queued:
+                self.step = self.settings.last_step
+
+    def top_up(self, index: int) -> None:
+        if self._closed_epoch < 0 and index + 1 == len(self._queued):
+            self._fill(index + 1)
+
+    def advance(self) -> None:
+        self._pop()
+        self._fill(self.num_drawn)
+        # Programs act at certain steps, so none is left out or repeated for a mere jitter, and the
+        # site's last step is the run's last.
+        exact, slack, last = math.floor(self._exact), 2 * self._grant_steps, self.settings.last_step
+        near = min(max(self.step + 1, exact - slack), exact + slack, last - 2)
+        self.step = max(self.step, near if self._queued[1:] else last - len(self._queued))
+
+    def _queue_shard(self) -> bool:
+        return False
+
+    def _fill(self, beyond: int) -> None:
+        """Ask for places, until the loader has enough after the first `beyond` queued steps."""
+        run = self.settings
+        # Once nothing was left, only a lost site frees places: that is asked before the end.
+        while len(self._queued) < beyond + (2 + run.prefetched if self._closed_epoch < 0 else 1):
+            grant = self._ask(Wish(run.last_step, run.size, self._grant_steps))
+            self._closed_epoch = -1 if grant.places else self._epoch
+            if not grant.places:
+                return
+            self._queued_to = due = max(self._queued_to, grant.due)
+            self._epoch = max(self._epoch, run.division.epoch_at(grant.due - 1))
+            parts = Ranges.of(grant.places).chunks(run.size)
+            self._queued += [QueuedStep(part, self._epoch, due) for part in parts]

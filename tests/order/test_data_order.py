@@ -1,0 +1,245 @@
+"""The data order through random failures, against a model that counts each example."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from gossamer.order.account import Account, stored_order
+from gossamer.order.division import Batching
+from gossamer.order.ledger import DataLedger, Sites
+from gossamer.order.messages import Claim
+from gossamer.order.permutation import shuffled, strided
+from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
+from gossamer.order.ranges import Ranges
+
+H, EPOCHS = 5, 3
+
+
+class World:
+    """Sites that step in turn. `model` has the places of each completed round, by its number."""
+
+    def __init__(self, batching, *, is_asynchronous=False):
+        self.batching, self.is_asynchronous = batching, is_asynchronous
+        self.ledger = DataLedger()
+        self.incarnations, self.accounts, self.queues, self.unsaved = {}, {}, {}, {}
+        self.model, self.disks = [], {}
+        self.count = self.skipped_steps = 0
+        self.enter(dict.fromkeys(range(len(batching.sizes)), (0, 0, None)))
+
+    @property
+    def last_step(self):
+        return EPOCHS * self.batching.epoch_steps
+
+    def enter(self, states):
+        for site, (index, step, saved) in states.items():
+            self.incarnations[site] = self.count = self.count + 1
+            division, done = stored_order(saved, self.batching, step)
+            claim = Claim(
+                division=division, batching=self.batching, round=index, step=step, done=done.spans,
+                rescales=True, is_asynchronous=self.is_asynchronous, skipped_steps=self.skipped_steps,
+            )  # fmt: skip
+            self.accounts[site], self.unsaved[site] = Account(site, claim), []
+        for site in [*self.accounts] * 2:
+            self.ask(site, None)
+        for site in states:
+            claim, sizes = self.accounts[site].claim, self.batching.sizes
+            settings = QueueSettings(
+                division=claim.division, site=site, size=sizes[site % len(sizes)], step=claim.step,
+                last_step=self.last_step, inner_steps=H,
+            )  # fmt: skip
+            kind = AsynchronousQueue if self.is_asynchronous else StepQueue
+            self.queues[site] = kind(settings, lambda wish, site=site: self.ask(site, wish))
+
+    def ask(self, site, wish):
+        account, there = self.accounts[site], self.incarnations
+        if self.ledger is None:
+            return wish and account.grant_alone(wish)
+        claim = replace(account.claim, wish=wish)
+        account.take(self.ledger.answer(site, claim, Sites(there, there, there)))
+        return account.answer.grant
+
+    def step(self, site):
+        queue = self.queues[site]
+        queue.prepare()
+        if not queue.is_over:
+            queue.peek(3)  # as a loader that prefetches
+            self.unsaved[site] += queue.peek(0).places
+            queue.advance()
+
+    def round(self, slow=None):
+        """Do a round, in which the site `slow` does a third of its steps."""
+        ends = {site: min(q.step + H, self.last_step) for site, q in self.queues.items()}
+        for tick in range(10**6):
+            busy = [site for site, queue in self.queues.items() if queue.step < ends[site]]
+            if set(busy) <= {slow} or (self.is_asynchronous and tick == H):
+                break
+            for site in busy:
+                if site != slow or tick % 3 == 0:
+                    self.step(site)
+        for site, queue in self.queues.items():
+            if not self.is_asynchronous:
+                queue.skip_to(ends[site])
+            index = self.accounts[site].claim.round + 1
+            self.accounts[site].complete_round(index, queue.step, *queue.end_round())
+            self.model.append((index, site, self.unsaved[site]))
+            self.unsaved[site] = []
+            self.ask(site, None)
+            self.disks.setdefault(index, {})[site] = self.state(site)
+
+    def state(self, site):
+        account = self.accounts[site]
+        return account.claim.round, account.claim.step, json.loads(json.dumps(account.state()))
+
+    def kill(self, site):
+        del self.incarnations[site], self.accounts[site], self.queues[site]
+
+    def resume(self, index, sites):
+        """Begin again from a round; the sites without its checkpoint get the first one's."""
+        for site in [*self.queues]:
+            self.kill(site)
+        self.model = [entry for entry in self.model if entry[0] <= index]
+        self.disks = {number: own for number, own in self.disks.items() if number <= index}
+        saved = self.disks[index]
+        self.enter({site: saved.get(site, saved[min(saved)]) for site in sites})
+
+    def finish(self):
+        while not all(queue.is_over for queue in self.queues.values()):
+            self.round()
+        return Counter(place for *_, places in self.model for place in places)
+
+
+def disturb(world, rng, event):
+    """Apply an event; return how many of the model's places may be repeated because of it."""
+    sites, planned = [*world.queues], range(len(world.batching.sizes))
+    index = world.state(sites[0])[0]
+    if event == "kill" and sites[1:]:
+        for _ in range(rng.randrange(H)):
+            world.step(sites[0])
+        world.kill(sites[0])
+    elif event == "empty disk or new site":
+        absent = {*planned, *([7] if world.is_asynchronous else [])} - {*sites}
+        world.enter({site: world.state(sites[0]) for site in sorted(absent)[:1]})
+    elif event == "straggler" and sites[1:]:
+        world.round(slow=rng.choice(sites))
+    elif event == "coordinator away":
+        for site in sites:
+            world.ask(site, None)
+        world.ledger = None
+        world.round()
+        world.ledger = DataLedger()
+        world.enter({})
+        return 2 * H * sum(world.batching.sizes) if world.is_asynchronous else 0
+    elif event in ("rollback", "resize"):
+        if event == "resize":
+            sizes = tuple(rng.choice([2, 3, 4]) for _ in range(rng.randint(1, 4)))
+            world.batching, world.ledger = replace(world.batching, sizes=sizes), DataLedger()
+        else:
+            index = rng.randint(max(1, index - 6), index)
+        kept = range(len(world.batching.sizes))
+        world.resume(index, kept)
+        # The others' checkpoints may not know of a removed site's last round.
+        return sum(len(own) for at, site, own in world.model if at == index and site not in kept)
+    return 0
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
+    events = ["kill", "empty disk or new site", "straggler", "coordinator away", "rollback", "resize"]
+    for seed in range(60):
+        rng = random.Random(seed)
+        sizes = tuple(rng.choice([2, 3, 4]) for _ in range(rng.randint(2, 4)))
+        world = World(Batching(rng.randint(150, 300), sizes), is_asynchronous=is_asynchronous)
+        allowed = 0
+        for event in rng.choices(events, k=10):
+            world.round()
+            if max(queue.step for queue in world.queues.values()) + 3 * H > world.last_step:
+                break
+            allowed += disturb(world, rng, event)
+            if 0 < len(Ranges(world.accounts[min(world.accounts)].claim.division.rest)) < 8:
+                allowed += 3  # too few for a batch at each site
+        counts = world.finish()
+        assert sorted(counts) == list(range(EPOCHS * world.batching.examples)), seed
+        assert counts.total() - len(counts) <= allowed, seed
+
+
+def test_without_failures_the_order_needs_no_coordinator_and_survives_a_stop():
+    whole, alone, stopped = (World(Batching(101, (4, 2, 4))) for _ in range(3))
+    alone.ledger = None
+    for _ in range(4):
+        stopped.round()
+    stopped.resume(3, range(3))
+    assert whole.finish() == alone.finish() == stopped.finish()
+    assert whole.model == alone.model == stopped.model
+    assert [len(places) for *_, places in whole.model[:3]] == [4 * H, 2 * H, 4 * H]
+
+
+def test_the_others_share_a_lost_sites_work_within_the_same_rounds():
+    world = World(Batching(600, (4, 4, 4)))
+    world.kill(1)
+    world.finish()
+    assert world.model[-1][0] == EPOCHS * 50 // H
+    assert {len(places) for *_, places in world.model} == {28, 32}  # 15 batches for two
+
+
+def test_a_fast_asynchronous_site_does_more():
+    world = World(Batching(600, (4, 4)), is_asynchronous=True)
+    for _ in range(30):
+        world.round(slow=1)
+    fast, slow = (sum(len(own) for _, at, own in world.model if at == site) for site in (0, 1))
+    assert fast > 2 * slow
+    assert world.queues[0].step == pytest.approx((fast + slow) / 8, abs=2 * H)
+
+
+def test_a_rollback_can_skip_the_data_of_the_abandoned_rounds():
+    world = World(Batching(400, (4, 4)))
+    for _ in range(5):
+        world.round()
+    abandoned = {place for index, _, places in world.model if index > 2 for place in places}
+    world.skipped_steps = 3 * H
+    world.resume(2, range(2))
+    assert set(range(EPOCHS * 400)) - set(world.finish()) == abandoned
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+def test_drop_last_leaves_out_only_an_incomplete_step(is_asynchronous):
+    world = World(Batching(103, (4, 4), drops_last=True), is_asynchronous=is_asynchronous)
+    world.round()
+    world.kill(0)
+    assert Counter(place // 103 for place in world.finish().elements()) == {0: 96, 1: 96, 2: 96}
+
+
+@pytest.mark.parametrize("is_asynchronous", [False, True])
+def test_nothing_grows_with_a_billion_examples(is_asynchronous):
+    world = World(Batching(10**9, (4, 4, 4)), is_asynchronous=is_asynchronous)
+    for index in range(40):
+        world.round()
+        disturb(world, random.Random(index), ["kill", "empty disk or new site"][index % 2])
+    assert max(len(str(world.state(site))) for site in world.queues) < 600
+    assert len(str(vars(world.ledger))) < 5000
+    assert len({shuffled(place, 10**9, 0) // 10**8 for place in range(200)}) == 10
+
+
+@pytest.mark.parametrize("examples", [1, 2, 17, 64, 101])
+def test_each_epoch_is_a_permutation(examples):
+    places = range(examples, 2 * examples)
+    order = [shuffled(place, examples, 3) for place in places]
+    assert sorted(order) == list(range(examples))
+    if examples > 2:
+        assert order != [shuffled(place, examples, 4) for place in places]
+        assert order != [shuffled(place + examples, examples, 3) for place in places]
+    of_ddp = [index for shard in range(3) for index in range(shard, examples, 3)]
+    assert [strided(place, examples, 3) for place in places] == of_ddp
+
+
+def test_ranges_behave_as_sets():
+    rng = random.Random(0)
+    for _ in range(300):
+        a, b = (set(rng.sample(range(20), rng.randrange(20))) for _ in range(2))
+        left, right = (Ranges.of((n, n + 1) for n in own) for own in (a, b))
+        assert (list(left - right), list(left | right)) == (sorted(a - b), sorted(a | b))
+        assert list(left.part(2, 7)) == sorted(a)[2:7]
