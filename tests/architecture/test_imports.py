@@ -67,7 +67,7 @@ LAYERS = {
         {"utils"},
         {"settings", "tracking", "sharding"},
         {"training"},
-        {"tasks", "codec", "mixing", "outer"},
+        {"tasks", "codec", "mixing", "outer", "order"},
         {"measure"},
         {"comm"},
         {"methods", "membership"},

@@ -27,8 +27,8 @@ class ThreadSite(GroupSite):
     """A rank without `torch.distributed`'s global state."""
 
     def __init__(self, control: Any, for_shards: Any) -> None:
-        self.size, self._rank = control.size(), control.rank()
-        self.is_leader = self._rank == 0
+        self.size, self.rank = control.size(), control.rank()
+        self.is_leader = self.rank == 0
         self._control, self._for_shards, self._shards = None, for_shards, None
         self._channels = connect_channels(control, 0)
         self._gloo = control

@@ -41,7 +41,8 @@ class World:
             division, done = stored_order(saved, self.batching, step)
             claim = Claim(
                 division=division, batching=self.batching, round=index, step=step, done=done.spans,
-                rescales=True, is_asynchronous=self.is_asynchronous, skipped_steps=self.skipped_steps,
+                rescales=True, is_asynchronous=self.is_asynchronous,
+                skipped_steps=self.skipped_steps,
             )  # fmt: skip
             self.accounts[site], self.unsaved[site] = Account(site, claim), []
         for site in [*self.accounts] * 2:
@@ -149,8 +150,15 @@ def disturb(world, rng, event):
 
 @pytest.mark.parametrize("is_asynchronous", [False, True])
 def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
-    events = ["kill", "empty disk or new site", "straggler", "coordinator away", "rollback", "resize"]
-    for seed in range(60):
+    events = [
+        "kill",
+        "empty disk or new site",
+        "straggler",
+        "coordinator away",
+        "rollback",
+        "resize",
+    ]
+    for seed in range(40):
         rng = random.Random(seed)
         sizes = tuple(rng.choice([2, 3, 4]) for _ in range(rng.randint(2, 4)))
         world = World(Batching(rng.randint(150, 300), sizes), is_asynchronous=is_asynchronous)

@@ -26,6 +26,7 @@ from pydantic import (
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
+from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
 
@@ -499,6 +500,18 @@ class EarlyLosses(FromProcess):
     losses: Annotated[tuple[float, ...], Field(min_length=8, max_length=256)]
 
 
+class DataClaim(FromProcess):
+    """A site's account of the data order; see `gossamer.order`."""
+
+    claim: Claim
+
+
+class DataAnswer(Message):
+    """The answer to a `DataClaim`."""
+
+    answer: Answer
+
+
 class Accepted(Message):
     """The answer to a request that was accepted; `revision` is that of the newest view."""
 
@@ -708,6 +721,8 @@ KINDS: dict[str, type[Message]] = {
     "report": Report,
     "sketch": Sketch,
     "early_losses": EarlyLosses,
+    "data_claim": DataClaim,
+    "data_answer": DataAnswer,
     "accepted": Accepted,
     "events": EventBatch,
     "ask_history": HistoryRequest,

@@ -353,6 +353,10 @@ class Method(Settings):
         """Return the size, in vectors [P], above which a process refuses a peer's payload."""
         return 2 if self.num_syncers else 1  # syncers send values with their momentum
 
+    def is_asynchronous(self, num_workers: int) -> bool:
+        """Return whether workers step at their own pace, until `Replica.rounds_passed` rises."""
+        return False
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 

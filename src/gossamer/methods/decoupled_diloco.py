@@ -221,6 +221,10 @@ class DecoupledDiLoCo(OuterMethod):
     def ends_by_tokens(self) -> bool:
         return True
 
+    def is_asynchronous(self, num_workers: int) -> bool:
+        # One worker alone has K = 1, the default, and others may come, whom it must not wait for.
+        return not (self.quorum == num_workers > 1 if self.waits is None else self.waits)
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))
         Schedule(count, self.inner_steps)
@@ -242,8 +246,7 @@ class DecoupledDiLoCo(OuterMethod):
         return fragments_of(layout, count, scheme=self.fragmentation)
 
     def _rule(self, ctx: Context) -> MergeRule:
-        # One worker alone has K = 1, the default, and others may come, whom it must not wait for.
-        in_step = self.quorum == ctx.num_workers > 1 if self.waits is None else self.waits
+        in_step = not self.is_asynchronous(ctx.num_workers)
         due_steps = self.due_steps
         if due_steps is None and (in_step or self.grace != SAFETY):  # both need a time that is due
             due_steps = min(PAPER_DUE_STEPS, self.inner_steps - 1)
@@ -433,13 +436,17 @@ class _Learner:
         self.fragments.check_merges()
 
     async def train(self, round_index: int) -> None:
-        """Do a round's steps: H, or until all learners have done their part of the run's tokens."""
-        if self.shared is None:
+        """Do a round's steps: H, or until all learners have done their part of the run's data."""
+        replica = self.ctx.replica
+        if self.shared is not None:
+            while not self.shared.is_over(round_index):
+                await self.step()
+        elif replica.rounds_passed is not None:
+            while replica.rounds_passed <= round_index:
+                await self.step()
+        else:
             for _ in range(self.method.inner_steps):
                 await self.step()
-            return
-        while not self.shared.is_over(round_index):
-            await self.step()
 
     async def step(self) -> None:
         """Train, report, and take the updates that are due."""

@@ -19,7 +19,10 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
 
     Without a state of this dataset, the order continues as if it had been used up to `step`.
     """
-    if saved and (old := division_from_json(saved["division"])).batching.examples == batching.examples:
+    if (
+        saved
+        and (old := division_from_json(saved["division"])).batching.examples == batching.examples
+    ):
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
     return new, new.due_by(step)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 
 from gossamer.order.ranges import NONE, Ranges, Spans
 
@@ -31,7 +32,7 @@ class Batching:
         steps, rest = divmod(examples, sum(self.sizes))
         return steps + (rest > 0 and not self.drops_last)
 
-    @property
+    @cached_property
     def epoch_steps(self) -> int:
         """The steps of a whole epoch."""
         return self.steps_for(self.examples)
@@ -63,8 +64,11 @@ class Division:
         """Return the step at which an epoch is over."""
         if epoch < self.first_epoch:
             return self.first_step
-        first_end = self.first_step + self.batching.steps_for(len(Ranges(self.rest)))
-        return first_end + (epoch - self.first_epoch) * self.batching.epoch_steps
+        return self._first_end + (epoch - self.first_epoch) * self.batching.epoch_steps
+
+    @cached_property
+    def _first_end(self) -> int:
+        return self.first_step + self.batching.steps_for(len(Ranges(self.rest)))
 
     def epoch_at(self, step: int) -> int:
         """Return the epoch that a step belongs to."""
@@ -82,6 +86,7 @@ class Division:
         epochs = range(self.epoch_at(start), self.epoch_at(stop - 1) + 1)
         return Ranges.union(self._shard_in(epoch, site, start, stop) for epoch in epochs)
 
+    @lru_cache(256)  # noqa: B019 (the ledger searches the same steps for each grant)
     def due_by(self, step: int) -> Ranges:
         """Return the places of all sites for the steps before `step`."""
         epoch = self.epoch_at(max(self.first_step, step - 1))

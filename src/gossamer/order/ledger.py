@@ -40,6 +40,15 @@ class DataLedger:
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
         """Enter a worker's claim, and grant its wish as far as places are free."""
+        if worker not in sites.incarnations:
+            return Answer()
+        self._forget_lost(sites)
+        if (
+            self._claims
+            and self._division
+            and self._division.batching.examples != claim.batching.examples
+        ):
+            return Answer(division=self._division)  # the site refuses to train, with both sizes
         self._enter(worker, claim, sites)
         has_all = self._claims.keys() >= set(sites.running)
         self._division = division = self._division or self._divided(claim, has_all=has_all)
@@ -63,11 +72,13 @@ class DataLedger:
             is_settled=has_all and all(own.round >= claim.round for own in self._claims.values()),
         )
 
-    def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
+    def _forget_lost(self, sites: Sites) -> None:
         for other, incarnation in list(self._incarnations.items()):
             if sites.incarnations.get(other) != incarnation:
                 del self._claims[other], self._incarnations[other]
                 self._served.pop(other, None)
+
+    def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
         if not self._claims:  # the run begins again, without what was trained after this state
             last = claim.round if claim.division == self._division else -1
             self._done = {index: own for index, own in self._done.items() if index <= last}
@@ -101,7 +112,9 @@ class DataLedger:
         free = division.due_by(until) - taken - division.dropped(division.epoch_at(until - 1) - 1)
         for site in () if claim.is_asynchronous else range(len(division.batching.sizes)):
             if site in self._claims or site in sites.present:
-                free -= division.shard(site, self._claims.get(site, claim).step, until)
+                own = self._claims.get(site, claim)
+                step = own.step if own.division == division else division.first_step
+                free -= division.shard(site, step, until)
         return free
 
     def _grant(self, worker: int, wish: Wish, taken: Ranges, sites: Sites) -> Grant:

@@ -72,7 +72,7 @@ class Answer:
     division: Division | None = None
     done: Spans = ()
     taken: Spans = ()
-    grant: Grant = Grant()  # noqa: RUF009 (it is frozen)
+    grant: Grant = Grant()
     overdue: int = 0
     has_all: bool = False
     is_settled: bool = False

@@ -48,6 +48,8 @@ class Replica:
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
             tokens; None: it goes by `steps_completed`.
+        rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
+            method's rounds go by a program's data order (`gossamer.order`); else None.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
             simulation, whose workers share one module.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
@@ -88,6 +90,7 @@ class Replica:
     model_device: torch.device | None = None
     early_losses: list[Tensor | float] = field(default_factory=list)
     rate_sum: float = 0.0
+    rounds_passed: int | None = None
 
     def note_loss(self, loss: Tensor | float) -> None:
         """Keep an early step's loss, without waiting for its device."""

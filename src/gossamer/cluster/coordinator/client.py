@@ -34,6 +34,8 @@ from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Announcement,
+    DataAnswer,
+    DataClaim,
     Dismissed,
     DismissRequest,
     EarlyLosses,
@@ -74,6 +76,7 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
 from gossamer.notices import notify
+from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.utils.fingerprint import canonical, fingerprint
 
@@ -367,6 +370,15 @@ class Client:
         except (_Away, ConfigError, OutOfSync, RunFailed) as error:
             _log.debug("the first losses are not delivered: %s", error)
             return ()
+
+    async def claim_data(self, claim: Claim) -> Answer | None:
+        """Send a `DataClaim`, without retries; return None if it fails."""
+        request = DataClaim(**self._identity(), claim=claim)
+        try:
+            return (await self._call("ClaimData", request, DataAnswer)).answer
+        except (_Away, ConfigError, OutOfSync, RunFailed) as error:
+            _log.debug("the claim on data is not delivered: %s", error)
+            return None
 
     async def send_events(self, timeout_s: float | None = None) -> None:
         """Empty the outbox, until a call fails or takes `timeout_s`; the rest stays for later."""

@@ -76,6 +76,8 @@ from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Announcement,
+    DataAnswer,
+    DataClaim,
     Dismissed,
     DismissRequest,
     EarlyLosses,
@@ -110,6 +112,7 @@ from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
 from gossamer.notices import Channel, NoticeRecord, notify
+from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 
 KEPT_EVENTS = 10  # in the status
@@ -192,6 +195,7 @@ class Coordinator:
         self._relaying: Relaying | None = None  # without certificates all are on this machine
         if credentials is not None:
             self._relaying = Relaying(self._plan, lambda: self.membership.seats, self._gate)
+        self._data = DataLedger()
         self._adviser = Adviser(settings.method, settings.workers)
         self._disagreement = Disagreement()
         self._start_digests: dict[int, str] = {}  # by peer id
@@ -572,6 +576,7 @@ class Coordinator:
             "Report": (Report, self._report),
             "Sketch": (Sketch, self._sketch),
             "Compare": (EarlyLosses, self._compare_losses),
+            "ClaimData": (DataClaim, self._claim_data),
             "Record": (EventBatch, self._record),
             "History": (HistoryRequest, self._history_page),
             "Reassign": (ReassignRequest, self._reassign),
@@ -742,6 +747,20 @@ class Coordinator:
         self.membership.living(request)
         self._adviser.compare(request)
         return Accepted(revision=self.membership.revision, advice=self.advice)
+
+    async def _claim_data(self, request: DataClaim, context: Any) -> DataAnswer:
+        self._certified(context, request.worker)
+        membership = self.membership
+        membership.living(request)
+        # One that has finished keeps its claim, or its last round would seem to be lost.
+        phases = ("joining", "running", "finished")
+        workers = [own for own in membership.seats if own.role == "worker" and own.phase in phases]
+        sites = Sites(
+            incarnations={own.worker: own.incarnation for own in workers},
+            running=[own.worker for own in workers if own.phase == "running"],
+            present=membership.log.present(request.claim.round).workers,
+        )
+        return DataAnswer(answer=self._data.answer(request.worker, request.claim, sites))
 
     async def _record(self, request: EventBatch, context: Any) -> Accepted:
         """Store a process's events, even if it was evicted: they may say why."""

@@ -194,7 +194,7 @@ class ClosureEngine(UserEngine):
         self._points = points
         try:
             report = self.train(replica, num_batches, on_step)
-            means = [total.div_(num_batches) for total in self._sums]
+            means = [total.div_(report.num_steps) for total in self._sums]
         finally:
             self._points = self._sums = ()
         if not math.isfinite(report.loss) or not all(is_finite(mean) for mean in means):
@@ -239,14 +239,14 @@ class ClosureEngine(UserEngine):
             )
         if self.values.withheld:
             self._try_own_weights(closure)
-        is_checked = self._left == 1 and self.site.size > 1
+        is_checked = self._num_done + 1 == self._num_steps and self.site.size > 1
         gradients, loss = self.values.evaluate(
             partial(self._call_and_note, closure) if is_checked else closure, points
         )
         if is_checked:  # the weights are the method's, so only gradients can differ
             self._copies.check_gradients()
         self._announced_rate = None
-        if self._left == self._num_steps:
+        if not self._num_done:
             self._own_sums = gradients
         else:
             for total, gradient in zip(self._own_sums, gradients, strict=True):

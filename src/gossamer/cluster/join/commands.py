@@ -19,6 +19,7 @@ class SiteCommand:
         kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
         share_of_run: see `Replica`.
         schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
+        entry: see `Position.follow`.
         summary, error: see `EndOfPart`.
     """
 
@@ -48,6 +49,7 @@ class SiteCommand:
     share_of_run: float | None = None
     schedule: dict[str, Any] | None = None
     moments: Sequence[Form] | None = None
+    entry: dict[str, Any] | None = None
     # "train"
     num_steps: int = 0
     in_parts: bool = False

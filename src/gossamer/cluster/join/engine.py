@@ -42,6 +42,7 @@ from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.runtime.participant import Stopped
@@ -79,9 +80,12 @@ class UserEngine:
     """
 
     _values_type = UserParameters
+    _turn_goes_on = False
     evaluate: Evaluate | None = None
     length: RunLength | None = None
     """Set before the first step, on all processes of a site."""
+    position: Position | None = None
+    """Turns the method's steps into the loop's, if the program has given its length or loader."""
     share_of_run: float | None = None
     """Of the tokens that end the run, as of this turn; None if rounds end it."""
     step_offset: int | None = None
@@ -153,7 +157,7 @@ class UserEngine:
         self.loop_s = 0.0
         self._turn_began_s = 0.0
         self._on_step: Callable[[], None] = lambda: None
-        self._left = 0  # steps that the user has yet to do in this turn
+        self._num_done = 0  # steps of the loop in this turn
         self._is_stopped = False  # no more steps are wanted in this turn
         self.steps_here = 0  # that this process has done
         self._loss_sum: Tensor | float = 0.0
@@ -248,7 +252,7 @@ class UserEngine:
         return self._turns.ask(asked)
 
     def _train(self, asked: Asked) -> TrainReport:
-        loss, num_samples, is_overwritten = self._ask(asked)
+        num_steps, loss, num_samples, is_overwritten = self._ask(asked)
         if is_overwritten:
             raise ConfigError(
                 "the optimizer has overwritten the average of the workers: it keeps its own copy "
@@ -256,7 +260,7 @@ class UserEngine:
                 "`master_weights=`, a function that returns these copies by parameter name, so "
                 "that they are updated too"
             )
-        return TrainReport(asked.num_steps, loss, num_samples)
+        return TrainReport(num_steps, loss, num_samples)
 
     def check_finite(self, parts: Sequence[Tensor]) -> None:
         """See `gossamer.cluster.job.PartsEngine`."""
@@ -423,8 +427,6 @@ class UserEngine:
         replica = self.replica
         self.steps_here += 1
         self.user_state.stepped()
-        replica.steps_completed += 1
-        self._own_steps = replica.steps_completed
         num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
         replica.samples_completed += num_samples
         if self.optimizer is not None:
@@ -435,25 +437,42 @@ class UserEngine:
         if isinstance(loss, Tensor):
             # Losses on a device are added there: reading one would wait for all of its work.
             loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
-        if replica.steps_completed == 1:
+        if replica.steps_completed == self._num_done == 0:
             replica.first_loss = float(loss)
         replica.note_loss(loss)
         self._loss_sum = self._loss_sum + loss
         self._num_samples += num_samples
         if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):
             self._is_overwritten = True
-        self._left -= 1
+        self._advance()
         try:
             self._on_step()
         except Stopped:
             self._is_stopped = True
-        if self._left > 0:
+        if self._turn_goes_on:
             # All processes of a site have to do the same number of steps.
             ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
             if self.site.size > 1 or not ends:
                 return True
         self._end_turn()
         return self.wait()
+
+    def _advance(self) -> None:
+        """Advance the run's step after one of the loop's, and the schedule with it."""
+        self._num_done += 1
+        if self.position is None:
+            self.replica.steps_completed += 1
+            self._turn_goes_on = self._num_done < self._num_steps
+        else:
+            self._turn_goes_on = self.position.advance()
+            self.position.show_in(self.replica)
+            if self._schedule is not None:
+                self._schedule.end_turn(1)
+                if self.share_of_run is None:
+                    self._schedule.move_to(self.replica.steps_completed)
+                if self._turn_goes_on:
+                    self._schedule.begin_turn(may_undo=not self.position.is_regular)
+        self._own_steps = self.replica.steps_completed
 
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
@@ -481,8 +500,11 @@ class UserEngine:
                 with self.copying():
                     self._begin_turn(command)
                 self._turn_began_s = time.monotonic()
-                return True
-            self._serve(command)
+                if self._turn_goes_on:
+                    return True
+                self._end_turn()  # the method asks for more steps than a short last round has
+            else:
+                self._serve(command)
 
     def _serve(self, command: SiteCommand) -> None:
         """Answer a request that takes no steps."""
@@ -547,6 +569,7 @@ class UserEngine:
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
             schedule=replica.schedule if is_new else None,
+            entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,
             step_offset=self.step_offset,
             moments=None if self._moments is None else self._moments.forms(),
@@ -565,6 +588,8 @@ class UserEngine:
         self._copies.note_written(self._written)
         self._written = set()
         self.replica.steps_completed = command.steps_completed
+        if self.position is not None:
+            self.position.follow(command.entry, command.steps_completed)
         if self.optimizer is not None:
             self.optimizer.move_points()
         if self._moments is not None and command.moments is not None:
@@ -619,9 +644,14 @@ class UserEngine:
 
     def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
+        self._turn_goes_on = True
+        may_undo = command.share_of_run is not None and command.num_steps == 1
+        if self.position is not None:
+            self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
+            self.position.show_in(self.replica)
+            may_undo |= not self.position.is_regular
         if self._schedule is not None:
-            is_by_tokens = command.share_of_run is not None
-            self._schedule.begin_turn(may_undo=is_by_tokens and command.num_steps == 1)
+            self._schedule.begin_turn(may_undo=may_undo)
         self._in_parts = command.in_parts
         if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
             notify_of_site(
@@ -634,7 +664,7 @@ class UserEngine:
             )
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
-        self._left = self._num_steps = command.num_steps
+        self._num_steps, self._num_done = command.num_steps, 0
         self._is_stopped = self._is_overwritten = False
         self._loss_sum = 0.0
         self._num_samples = 0
@@ -643,9 +673,9 @@ class UserEngine:
         """Return the changed state and the losses of the steps to the network thread."""
         if self.optimizer is not None:
             self.optimizer.mark_points()
-        if self._schedule is not None:
-            self._schedule.end_turn(self._num_steps - self._left)
-        if self._left > 0 and not self._is_overwritten:
+        if self._schedule is not None and self.position is None:
+            self._schedule.end_turn(self._num_done)
+        if self._turn_goes_on and not self._is_overwritten:
             self._turns.answer(Stopped())
             return
         # First, because the model's own process group may time out if one process is much later.
@@ -654,9 +684,9 @@ class UserEngine:
         )
         self.loop_s = time.monotonic() - self._turn_began_s  # reading the loss awaits the device
         num_samples = math.ceil(num_samples / self.ranks_per_batch)
-        if self.length and (warning := self._tokens.add(self.length, self._num_steps, num_samples)):
+        if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
             notify_of_site(self.site, "token_budget", warning)
-        if self.steps_here == self._num_steps:  # the first turn; later ones when they are copied
+        if self.steps_here == self._num_done:  # the first turn; later ones when they are copied
             self._copies.check_weights()
         self._behind = set(self._all_slots)
         with self.copying():
@@ -668,8 +698,8 @@ class UserEngine:
         self._frozen.trained(self.values.sample(frozen))
         if not self._in_parts and self.optimizer is not None:
             self.optimizer.check()
-        mean = loss / self._num_steps / self.site.size
-        report = (mean, num_samples, num_overwritten > 0)
+        mean = loss / max(1, self._num_done) / self.site.size
+        report = (self._num_done, mean, num_samples, num_overwritten > 0)
         self._answer(Stopped() if self._is_stopped else report)
 
     def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:

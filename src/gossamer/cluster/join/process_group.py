@@ -117,8 +117,8 @@ class GroupSite(ReleasedSiteNames):
         self._group = group
         self._ranks = dist.get_process_group_ranks(group)
         self.size = len(self._ranks)
-        self._rank = self._ranks.index(dist.get_rank())
-        self.is_leader = self._rank == 0
+        self.rank = self._ranks.index(dist.get_rank())
+        self.is_leader = self.rank == 0
         # A group of some processes is created by these alone. PyTorch may reuse the name of a group
         # that was destroyed, so it is kept until the process ends.
         self._is_everybody = self.size == dist.get_world_size()
@@ -142,7 +142,7 @@ class GroupSite(ReleasedSiteNames):
         return group
 
     def share(self, numel: int, width: int = 1) -> slice:
-        return rows_of_rank((numel // max(width, 1), width), self._rank, self.size)
+        return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
 
     def _holds_share(self, own: Tensor, shape: Sequence[int] | None = None) -> bool:
         """Return whether each process's part of a tensor is its share; the same on all."""

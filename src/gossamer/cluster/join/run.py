@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
 import sys
@@ -39,6 +40,7 @@ from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
+from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.options import (
     Options,
     check_given_address,
@@ -69,6 +71,7 @@ from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import checked_values
+from gossamer.cluster.process.position import ENDLESS, Course, Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
@@ -79,6 +82,8 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.migrations.defaults import with_former_defaults
 from gossamer.notices import notify
+from gossamer.order.division import Batching
+from gossamer.order.queue import StepQueue
 from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils import grpc_environment
@@ -339,7 +344,7 @@ def _uncaught() -> BaseException | None:
     return getattr(sys, "last_value", None)
 
 
-class Run:
+class Run(Loops):
     """A worker's connection to a run, returned by `join`. Use it as a context manager.
 
     Entering the `with` waits until the run begins, or until the state of another worker has been
@@ -349,6 +354,8 @@ class Run:
 
     _credentials: Credentials | None  # set when the worker index is reserved
     _settings: RunSettings  # of the run at that time
+    _wanted: tuple[int, int | None] | None = None  # the program's steps, and epochs if it has any
+    _last_loss: Tensor | float | Closure = math.nan
     _has_asked_to_end = False
     _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
@@ -425,6 +432,8 @@ class Run:
         self._check_new()
         self._options.events.notices.enter()
         self._watchdog = RankWatchdog(self._own)  # raises if the model is still not built
+        if self._wanted is not None or self._loader is not None:
+            self._own.position = Position(self._course(), self._site.broadcast)
         self._is_inside = True
         try:
             self._own.begin()
@@ -564,6 +573,15 @@ class Run:
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
         _check_closure(self._method, is_given=callable(loss))
+        self._num_step_calls += 1
+        if self._own.position is not None:
+            if loss is not None:
+                self._last_loss = loss.detach() if isinstance(loss, Tensor) else loss
+            is_counted = self._loader is not None and self._queue() is not None
+            counted = self._loader.count_step() if self._loader is not None and is_counted else 1
+            if counted is None:
+                return True
+            num_samples = counted if num_samples is None else num_samples
         num_samples = _known_samples(self._method, num_samples)
         if self._started_in is not None:
             self._started_in = threading.current_thread()
@@ -704,6 +722,11 @@ class Run:
 
         A worker does fewer if its method skips steps, and any number if `tokens` end the run.
         """
+        position = None if self._engine is None else self._engine.position
+        if position is not None and self.tokens is None:
+            if position.queue is not None:
+                return position.queue.settings.last_step
+            return position.course.steps or self._planned_steps
         offset = self._own.step_offset if self._is_inside or self._has_left else None
         if offset is None:
             return self._planned_steps
@@ -716,7 +739,7 @@ class Run:
 
     def _set_step_offset(self, offset: int) -> None:
         self._own.step_offset = offset
-        if self.num_steps != self._planned_steps:
+        if self._wanted is None and self.num_steps != self._planned_steps:
             message = (
                 f"as inner_steps has changed, `run.num_steps` is {self.num_steps}, and not "
                 f"{self._planned_steps} as before `with`; if the schedule was made for that, stop "
@@ -760,6 +783,45 @@ class Run:
         return outcome.summary
 
     # -------------------------------------------------------------------------------------- helpers
+
+    def _data_rank(self) -> tuple[int, int]:
+        return self._site.rank, self._site.size
+
+    def _site_batches(self, own: int) -> tuple[int, ...]:
+        return (own,) * self.num_workers
+
+    @contextlib.contextmanager
+    def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
+        self._wanted = steps, epochs
+        self.start()
+        yield  # after an exception the run is left as `start` says, when its cause is known
+        self.finish()
+
+    def _course(self) -> Course:
+        loader, inner_steps = self._loader, self._method.inner_steps
+        steps, epochs = self._wanted or (None, None)
+        if steps is None or -(-steps // inner_steps) != self.num_rounds:
+            steps = epochs = None
+        no_data = Batching(ENDLESS, (1,) * self.num_workers)
+        return Course(
+            batching=no_data if loader is None else loader.batching(),
+            size=1 if loader is None else loader.site_batch * loader.accumulate,
+            prefetched=0 if loader is None else loader.prefetched_steps,
+            steps=steps if self.tokens is None else ENDLESS,
+            rounds=self.num_rounds,
+            inner_steps=inner_steps,
+            is_by_epochs=epochs is not None and self.tokens is None,
+            is_asynchronous=self._method.is_asynchronous(self.num_workers),
+            shares_data=loader is not None,
+        )
+
+    def _queue(self) -> StepQueue | None:
+        if not self._is_inside or self._own.outcome is not None or self._own.position is None:
+            return None
+        return self._own.position.queue
+
+    def _pass_step(self) -> None:
+        self.step(self._last_loss, num_samples=0)
 
     def _reservation(self) -> Reserved:
         if self._reserved is None:
@@ -881,6 +943,7 @@ class Run:
             )
             self._process.notices = options.events.notices
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
+            self._process.position = self._own.position
             self._process.on_step_offset = self._set_step_offset
             announce: Callable[..., None] = self._process.announce
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)

@@ -40,6 +40,7 @@ class Site(Protocol):
     All of them call the same methods in the same order.
     """
 
+    rank: int
     is_leader: bool
     """Whether this process is rank 0 of the site."""
 
@@ -124,6 +125,7 @@ def notify_of_site(site: Site, code: str, text: str) -> None:
 class LoneProcess(ReleasedSiteNames):
     """A site of one process."""
 
+    rank = 0
     is_leader = True
     size = 1
     sign_every_s: float | None = None

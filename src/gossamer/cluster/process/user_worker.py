@@ -10,10 +10,13 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from gossamer.cluster.job import spec_of
+from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.idling import warn_of_idling
+from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners
 from gossamer.cluster.process.worker import REPORT_PAUSE_S, WorkerProcess
 from gossamer.cluster.storage.results import read_final, read_summary
@@ -30,6 +33,7 @@ class UserWorkerProcess(WorkerProcess):
     """A worker in a user's program; see `WorkerProcess` and `user_learners`."""
 
     _second_signal_note = ""
+    position: Position | None = None  # of a program that has given its length or its loader
 
     @property
     def is_given_up(self) -> bool:
@@ -43,14 +47,27 @@ class UserWorkerProcess(WorkerProcess):
     async def _train(self, state: MethodState) -> None:
         tasks = []
         method = self._method
-        if method.num_syncers and method.ends_by_tokens and self.job.training.tokens is None:
+        if self.position is not None:
+            await self._run_as_member(self._enter_order(self.position, state))
+            tasks.append(asyncio.create_task(self.position.claims.repeat()))
+        elif method.num_syncers and method.ends_by_tokens and self.job.training.tokens is None:
             watch = warn_of_idling(self._client, self.progress, state.rounds_completed)
             tasks.append(asyncio.create_task(watch))
         try:
             await self._train_and_average(state)
+            if self.position is not None:
+                await self.position.check_coverage()
         finally:
+            if self.position is not None:
+                self.position.claims.is_closed = True
             for ended in [task for task in tasks if not task.cancel()]:
                 ended.result()
+
+    async def _enter_order(self, position: Position, state: MethodState) -> None:
+        connect = partial(
+            DataClaims, client=self._client, view=self._newest_view, on_wait=self.progress.count
+        )
+        await position.enter(self._replica, state.rounds_completed, connect)
 
     async def _train_and_average(self, state: MethodState) -> None:
         average = self._saved_average(state)
@@ -67,6 +84,11 @@ class UserWorkerProcess(WorkerProcess):
         return not self._method.workers_agree
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        if self.position is not None:
+            is_last = self._is_last(state) or state.rounds_completed >= ctx.num_rounds
+            await self.position.pass_boundary(
+                self._replica, state.rounds_completed, is_last=is_last
+            )
         await super()._boundary(ctx, state)
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)

@@ -1,0 +1,152 @@
+"""The loops that a run gives its program: `prepare`, `epochs` and `steps`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from functools import cache
+from numbers import Real
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from gossamer.cluster.join.loader import LoaderRun, PreparedLoader
+from gossamer.errors import ConfigError
+from gossamer.notices import notify
+from gossamer.order.queue import StepQueue
+
+
+def _count(name: str, given: object) -> int:
+    """Return a whole number, such as 3 or 1e4. Raises `ConfigError` for anything else."""
+    if isinstance(given, bool) or not isinstance(given, Real) or given < 1 or given % 1:
+        raise ConfigError(f"{name}: a whole number of at least 1 is needed; got {given!r}")
+    return int(float(given))
+
+
+class Loops(ABC):
+    """The part of `Run` that knows the program's length and data."""
+
+    _loader: PreparedLoader | None = None
+    _num_step_calls = 0
+
+    @property
+    @abstractmethod
+    def worker(self) -> int:
+        """This worker's index."""
+
+    @property
+    @abstractmethod
+    def seed(self) -> int:
+        """The run's seed."""
+
+    @abstractmethod
+    def _check_new(self) -> None:
+        """Raise `ConfigError` if the run has been entered."""
+
+    @abstractmethod
+    def _data_rank(self) -> tuple[int, int]:
+        """Return this process's index among the site's data-parallel ranks, and their number."""
+
+    @abstractmethod
+    def _site_batches(self, own: int) -> tuple[int, ...]:
+        """Return the batch of each planned site, given this site's."""
+
+    @abstractmethod
+    def _training(self, steps: int, epochs: int | None) -> AbstractContextManager[None]:
+        """Start the run with the program's length, and finish it after the loop."""
+
+    @abstractmethod
+    def _queue(self) -> StepQueue | None:
+        """Return the site's queue while the run is under way."""
+
+    @abstractmethod
+    def _pass_step(self) -> None:
+        """Count a step whose batches the loop has drawn and left out."""
+
+    def prepare(self, loader: DataLoader[Any]) -> PreparedLoader:
+        """Return a training loader that reads this rank's part of the run's data order.
+
+        Give all sites the whole dataset. `len` of the result is a site's share of an epoch.
+        """
+        self._check_new()
+        if self._loader is not None:
+            raise ConfigError(
+                "run.prepare: the run has a loader already; prepare the training loader only"
+            )
+        rank, ranks = self._data_rank()
+        sizes = cache(lambda: self._site_batches(prepared.site_batch))
+        run = LoaderRun(
+            seed=self.seed, site=self.worker, rank=rank, ranks=ranks, sizes=sizes, queue=self._queue
+        )
+        prepared: PreparedLoader = PreparedLoader(loader, run)
+        self._loader = prepared
+        return prepared
+
+    def epochs(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
+        """Start the run, yield its epochs from the present one on, and finish it.
+
+        An epoch is one pass of all sites together over the prepared loader's dataset.
+
+        Args:
+            accumulate: batches that the loop draws for each `step`.
+        """
+        count = _count("run.epochs", count)
+        if self._loader is None:
+            raise ConfigError(
+                "run.epochs: the run does not know the dataset; call `loader = "
+                "run.prepare(loader)` first, or use `run.steps(n)`"
+            )
+        self._loader.accumulate = _count("accumulate", accumulate)
+        return self._epochs(self._loader, count)
+
+    def steps(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
+        """Start the run, yield its step before each of the loop's, and finish it.
+
+        A site that does others' work gets some numbers twice, and a straggler skips some.
+
+        Args:
+            count: steps for each planned site.
+            accumulate: batches that the loop draws from a prepared loader for each `step`.
+        """
+        count, accumulate = _count("run.steps", count), _count("accumulate", accumulate)
+        if self._loader is not None:
+            self._loader.accumulate = accumulate
+        return self._steps(count)
+
+    def _steps(self, count: int) -> Iterator[int]:
+        with self._training(count, None):
+            while (queue := self._queue()) is not None:
+                calls = self._num_step_calls
+                yield queue.step
+                if calls == self._num_step_calls:
+                    self._check_steps(calls)
+                    self._pass_step()
+
+    def _epochs(self, loader: PreparedLoader, count: int) -> Iterator[int]:
+        with self._training(count * loader.batching().epoch_steps, count):
+            while (epoch := self._epoch()) is not None:
+                calls, queue = self._num_step_calls, self._queue()
+                yield epoch
+                self._check_steps(self._num_step_calls - calls)
+                while self._epoch() == epoch and loader.has_ended and loader.has_drawn_step:
+                    self._pass_step()
+                if self._epoch() == epoch and self._queue() is queue:
+                    notify(
+                        "epoch_continues",
+                        "this loop has left an epoch before its loader ended, so that epoch comes "
+                        "again for the remaining batches; for a shorter run use `run.steps(n)`",
+                    )
+
+    def _epoch(self) -> int | None:
+        """Return the epoch of the site's next step; None after the last."""
+        queue = self._queue()
+        step = None if queue is None else queue.peek(0)
+        return None if step is None else step.epoch
+
+    def _check_steps(self, num_calls: int) -> None:
+        if not num_calls:
+            raise ConfigError(
+                "this loop does not call `run.step(loss)`, so the run cannot advance; call it "
+                "after each `optimizer.step()`"
+            )

@@ -1,0 +1,219 @@
+"""A program's position in its run: its step and its data, from each entry into the run on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.errors import ConfigError
+from gossamer.notices import notify
+from gossamer.order.account import Account, division_from_json, stored_order
+from gossamer.order.division import Batching
+from gossamer.order.messages import Claim, Grant, Wish
+from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
+from gossamer.training.replica import Replica
+
+ENDLESS = 1 << 40  # more steps or examples than any run has
+_STORED = "order"  # in `Replica.schedule`, which checkpoints and joiners get
+
+Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Course:
+    """What a program is to train.
+
+    Args:
+        batching, size, prefetched: see `QueueSettings`.
+        steps: the run's step at its end; None: as many as `rounds` have.
+        is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
+        shares_data: places stand for examples that any site can train; otherwise only for steps.
+    """
+
+    batching: Batching
+    size: int
+    prefetched: int
+    steps: int | None
+    rounds: int
+    inner_steps: int
+    is_by_epochs: bool
+    is_asynchronous: bool
+    shares_data: bool
+
+
+class Position:
+    """The position on one rank of a site. Rank 0 also has the account, in its network thread.
+
+    Attributes:
+        queue: since the newest entry, at which it is replaced; None before the first.
+    """
+
+    claims: DataClaims
+
+    def __init__(self, course: Course, broadcast: Broadcast) -> None:
+        self.course = course
+        self.queue: StepQueue | None = None
+        self._broadcast = broadcast
+        self._entry: dict[str, Any] | None = None  # that the ranks have yet to be told
+        self._next_grant: Future[Grant] | None = None
+        self._turn_end = 0
+        self._has_skipped = False
+
+    # --------------------------------------------------------------------------- the network thread
+
+    async def enter(
+        self, replica: Replica, round_index: int, connect: Callable[[Account], DataClaims]
+    ) -> None:
+        """Continue from the state that the replica has. Raises `ConfigError` for other data."""
+        course, saved = self.course, replica.schedule.get(_STORED)
+        division, done = stored_order(saved, course.batching, replica.steps_completed)
+        is_same = saved and saved["division"]["batching"]["examples"] == course.batching.examples
+        if replica.steps_completed and course.shares_data and not is_same:
+            notify(
+                "data_changed",
+                f"the run was not trained on a prepared dataset of {course.batching.examples} "
+                f"examples so far, so this epoch may skip and repeat some",
+            )
+        claim = Claim(
+            division=division,
+            batching=course.batching,
+            skipped_steps=replica.skipped_steps,
+            rescales=course.is_by_epochs,
+            is_asynchronous=course.is_asynchronous,
+            round=round_index,
+            step=replica.steps_completed,
+            done=done.spans,
+        )
+        claims = self.claims = connect(Account(replica.worker, claim))
+        await claims.enter()
+        claim = claims.account.claim
+        if claim.batching.examples != course.batching.examples:
+            raise ConfigError(
+                f"run.prepare: worker {replica.worker} has {course.batching.examples} examples, "
+                f"and the run has {claim.batching.examples}; give all sites the whole dataset, "
+                f"or pass `shard=False` if each has its own"
+            )
+        replica.steps_completed = claim.step
+        offset = 0 if course.is_asynchronous else claim.step - round_index * course.inner_steps
+        last_step = course.steps or course.rounds * course.inner_steps + offset
+        self._next_grant = None
+        self._entry = {
+            "division": asdict(claim.division),
+            "site": replica.worker,
+            "step": claim.step,
+            "last_step": last_step,
+        }
+        replica.rounds_passed = self._rounds_passed(claim.step, last_step)
+
+    async def pass_boundary(self, replica: Replica, round_index: int, *, is_last: bool) -> None:
+        """Enter a completed round, and leave the account in the replica, for its checkpoint.
+
+        The user's thread waits for its next turn meanwhile.
+        """
+        claims, queue = self.claims, self.queue
+        if queue is not None and self._entry is None:
+            queue.skip_to(replica.steps_completed)
+            replica.steps_completed = queue.step
+            claims.account.complete_round(round_index, queue.step, *queue.end_round())
+            claims.has_news.set()
+            if is_last and self.course.shares_data:  # the run may resume without the other sites
+                await claims.send(until=lambda own: own.is_settled or self.course.is_asynchronous)
+        replica.schedule[_STORED] = claims.account.state()
+
+    async def check_coverage(self) -> None:
+        """Tell the user of examples that no site was left to train, after the last round."""
+        if self.queue is None or not self.queue.is_over or not self.course.shares_data:
+            return
+        answer = await self.claims.send()
+        if answer.overdue if answer is not None else not self.claims.is_calm:
+            count = "some" if answer is None else answer.overdue
+            notify(
+                "examples_skipped",
+                f"{count} examples were not trained on: their site was lost in the last round, or "
+                f"while the coordinator was away. A run that resumes with more epochs trains them",
+            )
+
+    # ---------------------------------------------------------------------------- the user's thread
+
+    def take_entry(self) -> dict[str, Any] | None:
+        """Return a new entry for `follow`, once; on rank 0."""
+        entry, self._entry = self._entry, None
+        return entry
+
+    def follow(self, entry: dict[str, Any] | None, step: int) -> None:
+        """Take over what the network thread has done since the last turn."""
+        course = self.course
+        if entry is not None:
+            settings = QueueSettings(
+                **entry | {"division": division_from_json(entry["division"])},
+                size=course.size,
+                inner_steps=course.inner_steps,
+                prefetched=course.prefetched,
+            )
+            kind = AsynchronousQueue if course.is_asynchronous else StepQueue
+            self.queue = kind(settings, self._ask)
+        elif self.queue is not None:
+            self._has_skipped |= step > self._turn_end
+            self.queue.skip_to(step)
+
+    def begin_turn(self, num_steps: int, round_index: int) -> bool:
+        """Begin the steps that the method has asked for; return whether any is left.
+
+        The last round takes all that are left.
+        """
+        queue, course = self.queue, self.course
+        assert queue is not None
+        self._turn_end = queue.step + num_steps
+        ends_round = (self._turn_end - queue.settings.step) % course.inner_steps == 0
+        if round_index + 1 == course.rounds and (ends_round or self._has_skipped):
+            self._turn_end = queue.settings.last_step
+        queue.prepare()
+        return not queue.is_over
+
+    @property
+    def is_regular(self) -> bool:
+        """See `StepQueue.is_regular`."""
+        return self.queue is None or self.queue.is_regular
+
+    def advance(self) -> bool:
+        """Count a step of the loop; return whether the turn goes on."""
+        queue = self.queue
+        assert queue is not None
+        queue.advance()
+        if self.course.is_asynchronous or queue.is_over or queue.step >= self._turn_end:
+            return False
+        queue.prepare()
+        return True
+
+    def show_in(self, replica: Replica) -> None:
+        """Give the method the run's step."""
+        assert self.queue is not None
+        replica.steps_completed = self.queue.step
+        replica.rounds_passed = self._rounds_passed(self.queue.step, self.queue.settings.last_step)
+
+    def _rounds_passed(self, step: int, last_step: int) -> int | None:
+        course = self.course
+        if not course.is_asynchronous:
+            return None
+        passed = min(step // course.inner_steps, course.rounds - 1)
+        return course.rounds if step >= last_step else passed
+
+    def _ask(self, wish: Wish) -> Grant:
+        if not (self.course.shares_data or self.course.is_asynchronous):
+            return Grant()
+        return Grant(**self._broadcast(lambda: asdict(self._granted(wish))))
+
+    def _granted(self, wish: Wish) -> Grant:
+        assert self.queue is not None
+        is_asynchronous = self.course.is_asynchronous
+        is_at_end = wish.until == self.queue.settings.last_step
+        if not is_asynchronous and not is_at_end and self.claims.is_calm:
+            return Grant()
+        asked, self._next_grant = self._next_grant, None
+        grant = self.claims.result_of(asked or self.claims.ask_soon(wish))
+        if is_asynchronous and grant.places:  # so that training never waits for a round trip
+            self._next_grant = self.claims.ask_soon(wish)
+        return grant
