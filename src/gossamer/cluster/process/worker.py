@@ -688,7 +688,7 @@ class WorkerProcess(Process, Worker):
             digest=await self._event_digest(state),
             activity=ctx.round_activity,
             logged=self.logged.take(),
-            **progress.totals(),
+            **progress.totals(),  # type: ignore[typeddict-item]  # `delay_s` comes later
         )
         metrics = {
             "learning_rate": float(self._replica.learning_rate),
