@@ -129,11 +129,16 @@ def test_a_launched_run_goes_on_from_its_rollback(tmp_path: Path) -> None:
 
 @pytest.mark.quick
 @pytest.mark.usefixtures("warm_python")
-def test_site_files_start_a_run_from_its_rollback_with_its_loader(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_store", [True, False])
+def test_site_files_start_a_run_from_its_rollback_with_its_loader(
+    tmp_path: Path, has_store: bool
+) -> None:
     sites, run = (copy("6e1ad2e7", name, tmp_path) for name in ("sites", "started"))
     run_id = WorkerCheckpoints(run / "worker-000").offer().run_id
     (rollback,), _ = newest_record([run / "coordinator.sqlite.rollbacks.json"], run_id)
     assert (rollback.from_round, rollback.to_round) == (3, 2)
+    if not has_store:
+        (run / "coordinator.sqlite").unlink()
     address = reserve_address()
     start = ["gossamer", "start", "--out", run, "--coordinator", address]
     program = ["--", "python", STORED.parent / "released_site.py"]

@@ -109,7 +109,7 @@ class FirstGASLoC(AcceleratedGASLoC):
             alpha, gamma = self.choice(graph)
             neighbours = graph.neighbours(ctx.worker, alpha)
             point = await ctx.compute(values.clone)
-            await phases.train(ctx, round_, state.news, neighbours)
+            await phases.train(ctx, round_, state.news, neighbours, point)
             await ctx.compute(point.lerp_, values, self.eta)  # u = x + eta g
             await ctx.compute(values.copy_, point)
             await phases.mix(ctx, round_, state.news, neighbours)
@@ -145,10 +145,10 @@ class BlockingGASLoC(GASLoC):
     """GASLoC in which both ends of a slow link take fewer steps, and wait for it."""
 
     async def train(
-        self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours
+        self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours, point: Tensor
     ) -> None:
         """Do a round's inner steps alone, for `gasloc_first`."""
-        await self._train(ctx, round_, News(news, ctx.num_workers), neighbours)
+        await self._train(ctx, round_, News(news, ctx.num_workers), neighbours, point)
 
     async def mix(
         self, ctx: Context, round_: Round, news: list[float], neighbours: Neighbours

@@ -82,12 +82,15 @@ def decided_rollbacks(
     """
     claimed = last_generation(request.rollbacks)
     is_of_run = request.run_id in (None, membership.run_id)  # the membership refuses others
-    if claimed <= last_generation(membership.rollbacks) or not is_of_run:
+    # With a new store, the file beside it may have a rollback that no site has heard of.
+    is_known = claimed <= last_generation(membership.rollbacks) and not membership.is_untouched
+    if is_known or not is_of_run:
         return membership.rollbacks
     try:  # the second is that of a launched run
         own, _ = newest_record([beside_store(store), store.parent / ROLLBACKS], membership.run_id)
     except CheckpointError as error:
         raise EventRefused("rollback", str(error), permanent=True) from None
+    own = max(membership.rollbacks, own, key=last_generation)
     if claimed <= last_generation(own):
         return own
     knows_nothing = membership.is_untouched and not membership.saved.by_worker

@@ -19,7 +19,6 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from itertools import accumulate
 from typing import Any, TypeVar
 
@@ -311,8 +310,10 @@ class Coordinator:
         self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
-        receiver = partial(asyncio.get_running_loop().call_soon_threadsafe, self._store_notice)
-        self._connection.enter_context(self.notices.connected(receiver))
+        soon = asyncio.get_running_loop().call_soon_threadsafe
+        self._connection.enter_context(
+            self.notices.connected(lambda notice: soon(self._store_notice, notice))
+        )
         with self.notices.entered():  # for the handlers of requests
             await server.start()
         self._server = server
