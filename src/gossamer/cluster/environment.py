@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossamer.errors import ConfigError
 
 PREFIX = "GOSSAMER_"
+REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
+_OF_ONE_RUN = ("COORDINATOR", "WORKER", "HOST", "FOLDER", "CERTIFICATES", "LISTEN", "OUTCOME")
 
 
 @dataclass(frozen=True)
@@ -72,6 +76,21 @@ class WorkerEnvironment:
             proxy=given["proxy"],
             rate=given["rate"],
         )
+
+
+def sign_of_launcher(environment: Mapping[str, str]) -> str | None:
+    """Return what shows that this process is meant to be a site: a variable, or an ancestor."""
+    for name in _OF_ONE_RUN:
+        if PREFIX + name in environment:
+            return f"{PREFIX}{name} is set"
+    pid = os.getppid()
+    with suppress(OSError):  # other systems than Linux, or a hidden process
+        while pid:
+            process = Path("/proc", str(pid))
+            if REAPER.encode() in (process / "cmdline").read_bytes().split(b"\0"):
+                return "`gossamer start` or `gossamer launch` has started it"
+            pid = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
+    return None
 
 
 def _number(given: Mapping[str, str | None], name: str, allowed: str) -> int | None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.environment import REAPER, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
@@ -76,7 +76,7 @@ class SiteProgram:
     is_awaited: bool = False
 
     def command(self, host: str | None) -> list[str]:
-        return [sys.executable, "-m", "gossamer.launch.reaper", str(self.directory), *self.words]
+        return [sys.executable, "-m", REAPER, str(self.directory), *self.words]
 
     def variables(self, host: str | None) -> dict[str, str]:
         placed = self.environment if host is None else replace(self.environment, host=host)

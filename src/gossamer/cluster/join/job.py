@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from gossamer.cluster.export import save_model, saving_failure
 from gossamer.cluster.job import StepEngine, user_configuration
@@ -34,6 +34,24 @@ def saving_warning(model: nn.Module) -> str | None:
         f"have the weights alone, which `from_pretrained` cannot load; correct this, and start "
         f"again. {failure}"
     )
+
+
+def save_user_model(out: Path, model: nn.Module, state: dict[str, Tensor]) -> None:
+    """Call `save_model`; if the model's `save_pretrained` fails, write its weights, and warn."""
+    with plain_parts(model):
+        try:
+            save_model(out, model, state)
+        except SAVING_ERRORS as error:
+            bare = nn.Module()
+            bare._modules = model._modules
+            bare._parameters = model._parameters
+            save_model(out, bare, state)
+            notify(
+                "model_saved_bare",
+                f"{out} has the model's weights alone, because its own `save_pretrained` has "
+                f"failed. The model in your program has the same weights: correct it, and "
+                f"save it again. {type(error).__name__}: {error}",
+            )
 
 
 @dataclass(frozen=True)
@@ -70,26 +88,7 @@ class UserJob:
         return self
 
     def write_model(self, root: Path, replica: Replica) -> None:
-        """Write the user's model by name; see `save_model`.
-
-        If its own `save_pretrained` fails, the weights alone are written, with a warning.
-        """
+        """Write the user's model by name."""
         if not self.method.workers_agree:  # no checkpoint has the final average
             write_final(root, replica)
-        out = root / self.result
-        model = self.own.values.model
-        state = self.own.state_dict()
-        with plain_parts(model):
-            try:
-                save_model(out, model, state)
-            except SAVING_ERRORS as error:
-                bare = nn.Module()
-                bare._modules = model._modules
-                bare._parameters = model._parameters
-                save_model(out, bare, state)
-                notify(
-                    "model_saved_bare",
-                    f"{out} has the model's weights alone, because its own `save_pretrained` has "
-                    f"failed. The model in your program has the same weights: correct it, and "
-                    f"save it again. {type(error).__name__}: {error}",
-                )
+        save_user_model(root / self.result, self.own.values.model, self.own.state_dict())

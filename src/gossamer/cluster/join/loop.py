@@ -27,6 +27,8 @@ def _count(name: str, given: object) -> int:
 class Loops(ABC):
     """The part of `Run` that knows the program's length and data."""
 
+    is_alone = False
+    """Whether the program trains without a launcher or address."""
     _loader: PreparedLoader | None = None
     _num_step_calls = 0
 

@@ -12,17 +12,23 @@ from pathlib import Path
 import torch.distributed as dist
 
 from gossamer.cluster.coordinator.run_settings import fetch_settings, method_of
-from gossamer.cluster.environment import PREFIX, WorkerEnvironment
+from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
 from gossamer.cluster.join.evaluation import Evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import RunSettings
+from gossamer.membership.protocol import LONGEST_BUSY_S, RunSettings
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.training.settings import Training
+from gossamer.utils.units import parse_duration
+
+NEEDS_ADDRESS = (
+    "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch` or "
+    "`gossamer start`"
+)
 
 
 @dataclass(frozen=True)
@@ -69,16 +75,26 @@ class Options:
         )
 
 
+def trains_alone(address: str | None, worker: int | None) -> bool:
+    """Return whether a program is no site. Raises `ConfigError` if it has lost its launcher."""
+    if address is not None or os.environ.get(f"{PREFIX}COORDINATOR"):
+        return False
+    if sign := sign_of_launcher(os.environ):
+        raise ConfigError(
+            f"address: {sign}, but {PREFIX}COORDINATOR has no value, so this program cannot join, "
+            f"and does not train alone; let its wrapper (sudo, env, srun, a container) pass on all "
+            f"{PREFIX}* variables"
+        )
+    return not worker
+
+
 def environment_of(address: str | None) -> tuple[str, WorkerEnvironment]:
     """Return the coordinator's address, and without a given one what a launcher has set."""
     environment = (
         WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
     )
     if environment.coordinator is None:
-        raise ConfigError(
-            "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch` "
-            "or `gossamer start`"
-        )
+        raise ConfigError(NEEDS_ADDRESS)
     return environment.coordinator, environment
 
 
@@ -173,3 +189,17 @@ def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Mom
             f"{name}: {method.name} makes the steps itself, so the optimizer has no state; leave "
             f"`{name}=` out{', also at the coordinator' * (master_weights is None)}"
         )
+
+
+def allowance_s(at_most: float | str) -> float:
+    """Return the seconds that work between two steps may last. Raises `ConfigError`."""
+    try:
+        seconds = parse_duration(at_most)
+    except ValueError as error:
+        raise ConfigError(f"at_most: {error}") from None
+    if not 0 < seconds <= LONGEST_BUSY_S:
+        raise ConfigError(
+            f"at_most: must be more than 0 and at most {LONGEST_BUSY_S:g} s (a day); got "
+            f"{at_most!r}"
+        )
+    return seconds

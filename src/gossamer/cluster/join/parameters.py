@@ -376,7 +376,7 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
     return layout
 
 
-def unwrapped(model: nn.Module, site: Site) -> nn.Module:
+def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
     """Return the user's module, without the wrappers of `torch.compile`, DDP or Fabric.
 
     Raises `ConfigError` if more processes train it than the site has.
@@ -388,7 +388,7 @@ def unwrapped(model: nn.Module, site: Site) -> nn.Module:
             inner = model.module
         if isinstance(model, nn.parallel.DistributedDataParallel):
             num_processes = model.process_group.size()
-            if num_processes > site.size:
+            if site is not None and num_processes > site.size:
                 raise ConfigError(
                     f"{num_processes} processes train this model together, and are one worker: "
                     f"give `gm.join(..., site=GROUP)` on each, with their process group"

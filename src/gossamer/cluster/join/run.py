@@ -27,13 +27,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
+from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
@@ -43,12 +44,14 @@ from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.options import (
     Options,
+    allowance_s,
     check_given_address,
     check_method,
     check_takes_programs,
     default_group,
     environment_of,
     method_of_run,
+    trains_alone,
 )
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
@@ -76,7 +79,7 @@ from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import LONGEST_BUSY_S, Reserved, RunSettings
+from gossamer.membership.protocol import Reserved, RunSettings
 from gossamer.membership.spec import Moments
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
@@ -88,11 +91,11 @@ from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils import grpc_environment
 from gossamer.utils.debug_log import start_debug_log
-from gossamer.utils.units import parse_duration
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
+_USED_ALONE = {"model", "optimizer", "scheduler", "evaluate", "site", "seed", "folder", "events"}
 _of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
 
 
@@ -205,11 +208,27 @@ def join(
     Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
     and for a scheduler without its optimizer.
     """
-    listener = _begin_reporting(events)
+    given = dict(locals())
     supervise_program()
+    check_evaluate(evaluate)
+    if trains_alone(address, worker):
+        defaults = join.__kwdefaults__ or {}
+        alone = AloneRun(
+            method=method,
+            evaluate=evaluate,
+            group=site,
+            seed=seed or 0,
+            folder=folder,
+            events=events,
+            unused=[
+                name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]
+            ],
+        )
+        alone.use(model, optimizer=optimizer, scheduler=scheduler)
+        return cast("Run", alone)
+    listener = _begin_reporting(events)
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
-    check_evaluate(evaluate)
     _warn_of_crashing_forks()
     if address is not None:
         check_given_address(address, certificates)
@@ -315,20 +334,6 @@ def _known_samples(method: Method, num_samples: int | None) -> int:
             f"`num_samples=`, the tokens or samples of this step (0 or more); got {num_samples}"
         )
     return 0 if num_samples is None else num_samples
-
-
-def _allowance_s(at_most: float | str) -> float:
-    """Return the seconds that work between two steps may last. Raises `ConfigError`."""
-    try:
-        seconds = parse_duration(at_most)
-    except ValueError as error:
-        raise ConfigError(f"at_most: {error}") from None
-    if not 0 < seconds <= LONGEST_BUSY_S:
-        raise ConfigError(
-            f"at_most: must be more than 0 and at most {LONGEST_BUSY_S:g} s (a day); got "
-            f"{at_most!r}"
-        )
-    return seconds
 
 
 def _is_built(model: nn.Module | None) -> bool:
@@ -670,7 +675,7 @@ class Run(Loops):
 
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
-        at_most_s = _allowance_s(at_most)
+        at_most_s = allowance_s(at_most)
         if not self._is_inside:
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         process = self._process

@@ -1,0 +1,293 @@
+"""The run of a program that has no launcher and no address: plain training, as a baseline."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from gossamer.cluster.join.alone_results import AloneResults
+from gossamer.cluster.join.closure import Closure
+from gossamer.cluster.join.engine import Optimizers, Schedulers
+from gossamer.cluster.join.evaluation import (
+    Evaluate,
+    evaluation_mode,
+    leaving_no_trace,
+    sum_and_count,
+)
+from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
+from gossamer.cluster.join.parameters import unwrapped
+from gossamer.cluster.join.tensor_parallel import ranks_per_batch
+from gossamer.cluster.join.user_state import Stateful
+from gossamer.cluster.process.base import Events
+from gossamer.cluster.process.logged import checked_values
+from gossamer.cluster.process.position import ENDLESS
+from gossamer.errors import ConfigError
+from gossamer.methods.base import Method
+from gossamer.methods.data_parallel import DataParallel
+from gossamer.notices import notify
+from gossamer.order.division import Batching, Division
+from gossamer.order.messages import Grant
+from gossamer.order.queue import QueueSettings, StepQueue
+
+ROUNDS = 10  # points of the curves; nothing is exchanged
+_STEPS_QUEUED = 64
+
+
+class AloneRun(Loops):
+    """The interface of `Run` for worker 0 of 1, which never changes the model or the optimizer.
+
+    Args:
+        unused: the given arguments of `gm.join` that have an effect only between sites.
+    """
+
+    is_alone = True
+    num_workers = 1
+    batch_sizes = tokens = None
+
+    def __init__(
+        self,
+        *,
+        method: Method | None,
+        evaluate: Evaluate | None,
+        group: dist.ProcessGroup | None,
+        seed: int,
+        folder: Path | str | None,
+        events: Events,
+        unused: Sequence[str],
+    ) -> None:
+        self.method = method or DataParallel()
+        self.steps_completed = self.rounds_completed = 0
+        self.over = False
+        self._evaluate, self._given_group, self._seed = evaluate, group, seed
+        self._results = AloneResults(folder, events)
+        self._unused = set(unused)
+        self._step_queue: StepQueue | None = None
+        self._ends_early = False
+
+    def use(
+        self,
+        model: nn.Module | None,
+        *,
+        optimizer: Optimizers = None,
+        scheduler: Schedulers = None,
+        state: Mapping[str, Stateful] | None = None,
+    ) -> None:
+        """See `Run.use`. The program's scheduler is always at the run's step by itself."""
+        self._check_new()
+        self._given_model = model
+        self._optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+        if state:
+            self._unused.add("state")
+
+    def start(self) -> NoReturn:
+        """Raise `ConfigError`: such a program takes its length from a coordinator."""
+        raise ConfigError(
+            f"{NEEDS_ADDRESS}. To train alone it needs a length of its own: `run.epochs(n)` or "
+            f"`run.steps(n)`"
+        )
+
+    __enter__ = start
+
+    def __exit__(self, *error: object) -> None:
+        """Do nothing; `with` looks for this method before it calls `__enter__`."""
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """End the training, and save the model unless an `error` has ended it. Idempotent."""
+        self._started()
+        if error is None and not self.over:
+            self._ends_early = True
+            self._end_round()
+        self.over = True
+
+    def step(
+        self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None
+    ) -> bool:
+        """See `Run.step`; for a closure the program's optimizer makes the step."""
+        queue = self._started()
+        self._num_step_calls += 1
+        if self.over:
+            return False
+        if callable(loss):
+            loss = self._step_with(loss)
+        counted = 1 if self._loader is None else self._loader.count_step()
+        if counted is None:
+            return True
+        self._results.add_step(loss, counted if num_samples is None else num_samples)
+        queue.prepare()
+        queue.advance()
+        queue.end_round()
+        self.steps_completed = queue.step
+        is_boundary = queue.step * self.num_rounds // self.num_steps > self.rounds_completed
+        if is_boundary or self._ends_early:
+            self._end_round()
+        return not self.over
+
+    def log(self, values: Mapping[str, Tensor | float]) -> None:
+        """See `Run.log`; the means are in `summary["history"]`."""
+        for name, number in checked_values(values).items():
+            self._results.logged.add(name, number)
+
+    def end_early(self, reason: str = "early stopping") -> None:
+        """End the training with the next step, or with the present call of `evaluate=`."""
+        self._started()
+        if not (self.over or self._ends_early or self._rank):
+            notify("ends_early", f"the run ends early: {reason}", severity="info")
+        self._ends_early = True
+
+    @contextlib.contextmanager
+    def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
+        """See `Run.busy`; nobody waits."""
+        allowance_s(at_most)
+        yield
+
+    @property
+    def worker(self) -> int:
+        return 0
+
+    @property
+    def seed(self) -> int:
+        return self._seed
+
+    @property
+    def num_steps(self) -> int:
+        """The program's length. Raises `ConfigError` until it has named one."""
+        return self._started().settings.last_step
+
+    @property
+    def num_rounds(self) -> int:
+        """The number of equal parts after which losses are recorded."""
+        return min(ROUNDS, self.num_steps)
+
+    @property
+    def progress(self) -> float:
+        """The fraction of the steps that is done."""
+        return self.steps_completed / self.num_steps if self.steps_completed else 0.0
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """See `Run.summary`."""
+        if self._results.summary is None:
+            raise ConfigError("run.summary: a worker has a summary when it has done the last round")
+        return self._results.summary
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    @property
+    def _size(self) -> int:
+        """The number of ranks; looked up late, as a Trainer makes the process group itself."""
+        if dist.is_available() and dist.is_initialized():
+            return dist.get_world_size(self._given_group)
+        if "RANK" in os.environ and (size := os.environ.get("WORLD_SIZE", "1")) != "1":
+            raise ConfigError(
+                f"torchrun has started {size} processes, which have no process group; call "
+                f"`dist.init_process_group` before `gm.join`"
+            )
+        return 1
+
+    @property
+    def _rank(self) -> int:
+        return dist.get_rank(self._given_group) if self._size > 1 else 0
+
+    @property
+    def _model(self) -> nn.Module:
+        if not isinstance(self._given_model, nn.Module):
+            raise ConfigError(
+                f"model: got {self._given_model!r:.60}; pass an `nn.Module` as `model=` to "
+                f"`gm.join`, or call `run.use(model)` first"
+            )
+        return unwrapped(self._given_model, None)
+
+    def _started(self) -> StepQueue:
+        return self._step_queue or self.start()
+
+    def _check_new(self) -> None:
+        if self._step_queue is not None:
+            raise ConfigError("this run has been entered; call `gm.join` again for another")
+
+    def _data_rank(self) -> tuple[int, int]:
+        return self._rank, self._size
+
+    def _site_batches(self, own: int) -> tuple[int, ...]:
+        return (own,)
+
+    def _queue(self) -> StepQueue | None:
+        return None if self.over else self._step_queue
+
+    def _pass_step(self) -> None:
+        self.step(num_samples=0)
+
+    @contextlib.contextmanager
+    def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
+        self._check_new()
+        self._ranks_per_batch = ranks_per_batch(self._model, self._size)
+        batching = Batching(ENDLESS, (1,)) if self._loader is None else self._loader.batching()
+        settings = QueueSettings(
+            division=Division.of(batching),
+            site=0,
+            size=batching.sizes[0],
+            step=0,
+            last_step=steps,
+            inner_steps=_STEPS_QUEUED,
+        )
+        self._step_queue = StepQueue(settings, lambda _: Grant())
+        self._results.begin(is_leader=self._rank == 0)
+        if self._rank == 0:
+            notify("trains_alone", self._announcement(), severity="info")
+        try:
+            yield
+        except GeneratorExit:  # a `break`, or an error: other ranks may not take part in a save
+            if not self.over and self._results.home is not None:
+                notify(
+                    "left_early",
+                    f"the loop was left after {self.steps_completed} of {steps} steps, so no model "
+                    f"is saved unless `run.finish()` follows; `run.end_early()` ends a run",
+                )
+            raise
+
+    def _announcement(self) -> str:
+        text = "training alone, without checkpoints: no launcher or address was given"
+        if (home := self._results.home) is not None:
+            text += f"; the model goes to {home.folder}"
+        if self._unused:
+            text += f"; not used: {', '.join(f'{name}=' for name in sorted(self._unused))}"
+        return text
+
+    def _step_with(self, closure: Closure) -> Tensor | float:
+        optimizers: list[Any] = [own for own in self._optimizers if own is not None]
+        if not optimizers:
+            raise ConfigError("run.step: a closure needs an optimizer; give `gm.join(optimizer=)`")
+        loss: Tensor | float = optimizers[0].step(closure)
+        for other in optimizers[1:]:
+            other.step()
+        return loss
+
+    def _end_round(self) -> None:
+        self.rounds_completed += 1
+        totals = self._results.take_totals()
+        held_out = 0.0, 0.0
+        if self._evaluate is not None:
+            with leaving_no_trace(self._model), evaluation_mode(self._model):
+                held_out = sum_and_count(self._evaluate(self._model))
+        self._results.add_round(self.steps_completed, self._sum([*totals, *held_out]))
+        if self._ends_early or self._started().is_over:
+            self.over = True
+            self._results.finish(self._model)
+            self._sum([0.0])  # any rank may read the folder after the loop
+
+    def _sum(self, values: list[float]) -> list[float]:
+        """Return the sums over the data-parallel ranks."""
+        if self._size == 1:
+            return values
+        has_gloo = "gloo" in dist.get_backend_config(self._given_group)
+        device = "cpu" if has_gloo else torch.accelerator.current_accelerator()
+        sums = torch.tensor(values, dtype=torch.float64, device=device)
+        dist.all_reduce(sums, group=self._given_group)
+        return (sums / self._ranks_per_batch).tolist()

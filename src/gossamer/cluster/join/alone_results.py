@@ -1,0 +1,165 @@
+"""The curves, events, summary and saved model of a program that trains alone."""
+
+from __future__ import annotations
+
+import math
+import time
+import uuid
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from gossamer.cluster.join.job import save_user_model
+from gossamer.cluster.join.site import named_parameters
+from gossamer.cluster.process.base import Events, silent
+from gossamer.cluster.process.evaluation import report_held_out
+from gossamer.cluster.process.logged import LoggedValues
+from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import ConfigError
+from gossamer.events import Boundary, ProcessTotals
+from gossamer.notices import notify
+from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import exported_tensors
+from gossamer.utils.run_files import SUMMARY, worker_name
+
+ALONE = "alone"  # the summary's method, and the folder if a run of sites has worker 0's
+
+
+class AloneResults:
+    """Records the rounds on all ranks; rank 0 calls the listener and writes the folder."""
+
+    def __init__(self, folder: Path | str | None, events: Events) -> None:
+        self.home = None if folder is None else Home.of(folder)
+        self.logged = LoggedValues()
+        self.summary: dict[str, Any] | None = None
+        self._events = events
+        self._run_id = uuid.uuid4().hex
+        self._history: list[dict[str, Any]] = []
+        self._loss_sum: Tensor | float = 0.0
+        self._num_losses = self._own_samples = self._samples = 0
+        self._train_s = 0.0
+
+    def begin(self, *, is_leader: bool) -> None:
+        """Start the clock, and choose the folder. Raises `ConfigError` if it cannot be written."""
+        self._is_leader = is_leader
+        if is_leader and self.home is not None:
+            self.home = self._own_home(self.home)
+        self._began_s = self._round_began_s = time.monotonic()
+
+    def add_step(self, loss: Tensor | float | None, num_samples: int) -> None:
+        """Count a step. A loss stays on its device, as reading it would wait for that."""
+        self._own_samples += int(num_samples)
+        if loss is not None:
+            self._num_losses += 1
+            own = loss.detach().float() if isinstance(loss, Tensor) else loss
+            self._loss_sum = self._loss_sum + own
+
+    def take_totals(self) -> list[float]:
+        """End a round's training; return the sum and count of its losses, and all samples."""
+        totals = [float(self._loss_sum), self._num_losses, self._own_samples]
+        self._loss_sum, self._num_losses = 0.0, 0
+        self._train_s += time.monotonic() - self._round_began_s
+        return totals
+
+    def add_round(self, step: int, sums: Sequence[float]) -> None:
+        """Record a round from all ranks' `take_totals`, and their held-out sum and count."""
+        loss_sum, num_losses, samples, held_out, count = sums
+        self._samples = round(samples)
+        loss = loss_sum / num_losses if num_losses else None
+        if self._is_leader and not math.isfinite(loss_sum):
+            notify("loss_not_finite", f"the training loss is {loss}")
+        totals, logged = self._totals(), self.logged.take()
+        point = {"step": step, "time_s": totals["time_s"], "train_loss": loss, "logged": logged}
+        self._history.append(point | {"eval_loss": held_out / count if count else None})
+        boundary = Boundary(
+            **totals,
+            round=len(self._history),
+            loss=loss,
+            utilization=1.0,
+            goodput=1.0,
+            digest=None,
+            activity=None,
+            logged=logged,
+        )
+        self._emit("boundary", dict(boundary))
+        if count and self._is_leader:
+            report_held_out(self._emit, len(self._history), held_out, count, is_own=False)
+        self._round_began_s = time.monotonic()
+
+    def finish(self, model: nn.Module) -> None:
+        """Make the summary, and save it with the model."""
+        losses = [own["train_loss"] for own in self._history if own["train_loss"] is not None]
+        self.summary = {
+            "schema_version": 1,
+            "worker": 0,
+            "run_id": self._run_id,
+            "method": ALONE,
+            "rounds_completed": len(self._history),
+            "train_loss": losses[-1] if losses else None,
+            "eval_loss": self._history[-1]["eval_loss"],
+            "utilization": 1.0,
+            "goodput": 1.0,
+            **self._totals(),
+            "failure": None,
+            "history": self._history,
+        }
+        if self.home is not None:
+            state = self._gathered(model)
+            if self._is_leader:
+                save_user_model(self.home.folder / "model", model, state)
+                write_summary(self.home.folder, self.summary)
+                _upload(self.home)
+        self._emit("end", {"summary": self.summary})
+
+    def _own_home(self, run: Home) -> Home:
+        """Return worker 0's folder, unless a run of sites has it."""
+        home = run.below(worker_name(0), run_id=self._run_id)
+        try:
+            names = [own.name for own in home.folder.glob("*")]
+            names += [] if home.url is None else UrlStore(home.url).names()
+            has_more = any(name.split("/")[0] not in ("model", SUMMARY) for name in names)
+            if has_more or read_summary(home.folder).get("method", ALONE) != ALONE:
+                home = run.below(ALONE, run_id=self._run_id)
+            home.folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(f"folder: cannot write {home.folder}: {error}") from None
+        return home
+
+    def _totals(self) -> ProcessTotals:
+        return ProcessTotals(
+            samples=self._samples,
+            time_s=time.monotonic() - self._began_s,
+            train_time_s=self._train_s,
+            blocked_time_s=0.0,
+            bytes_sent=0,
+            bytes_by_kind={},
+            failed_transfers=0,
+            records={},
+        )
+
+    def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
+        named_parameters(model)  # which reshards
+        state = {}
+        for name, own in exported_tensors(model).items():
+            whole = own.full_tensor() if hasattr(own, "full_tensor") else own
+            if self._is_leader:
+                state[plain_name(name)] = whole.detach().cpu()
+        return state
+
+    def _emit(self, kind: str, fields: dict[str, Any]) -> None:
+        try:
+            (self._events if self._is_leader else silent)(kind, fields)
+        except Exception as error:  # noqa: BLE001  (a listener's error must not end the training)
+            notify("listener_failed", f"`events=` has raised {error!r}; the run continues")
+
+
+def _upload(home: Home) -> None:
+    if home.url is not None:
+        store = UrlStore(home.url)
+        for path in filter(Path.is_file, sorted(home.folder.rglob("*"))):
+            store.attempt(partial(store.put, path, path.relative_to(home.folder).as_posix()))
