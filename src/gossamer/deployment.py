@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
-from gossamer.cluster.settings import CoordinatorSettings, known_rate
+from gossamer.cluster.settings import USER_TASK, CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import DEADLINE_S, SharedSettings
-from gossamer.methods.auto_outer import outer_note
+from gossamer.methods.auto_outer import is_auto, outer_note
 from gossamer.migrations.tasks import task_as_released
+from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values, with_stored_task
 from gossamer.utils.files import digest_of_files
 
@@ -94,7 +95,8 @@ def coordinator_of(
     """Return the settings of a recipe's coordinator, with its outer values resolved.
 
     Args:
-        configuration: the job's, which every worker's must equal.
+        configuration: the job's, which every worker's must equal. Without train.rounds the
+            programs give the length, and the outer values are resolved then.
         store: the SQLite file of the run.
         listen: HOST:PORT; None: the recipe's.
         run_id: the id of a run to resume from its workers' checkpoints.
@@ -105,9 +107,12 @@ def coordinator_of(
     if (kept := with_stored_task(recipe, before.get("task"))) is not recipe:
         configuration = {**configuration, "task": _about_task(kept)}
     stored = before.get("method")
-    if (method := with_outer_values(recipe, stored).method) is not recipe.method:
+    has_rounds = configuration.get("task") != USER_TASK or "rounds" in configuration["train"]
+    waits = not has_rounds and outer_values_in(stored or {}) is None and is_auto(recipe.method)
+    method = recipe.method if waits else with_outer_values(recipe, stored).method
+    if method is not recipe.method:
         configuration = {**configuration, "method": method.identity()}
-    is_new = stored is None and run_id is None
+    is_new = stored is None and run_id is None and has_rounds
     note = outer_note(recipe.method, recipe.train.workers, recipe.train.rounds) if is_new else None
     return CoordinatorSettings(
         listen=listen or cluster.fixed_coordinator,
@@ -115,7 +120,7 @@ def coordinator_of(
         workers=recipe.train.workers,
         syncers=recipe.method.num_syncers,
         newcomers=recipe.method.takes_newcomers,
-        rounds=recipe.train.rounds,
+        rounds=recipe.train.rounds if has_rounds else None,
         deadline=configuration["deadline_s"],
         **cluster.model_dump(include=set(FoundingSettings.model_fields)),
         configuration=configuration,

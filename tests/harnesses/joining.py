@@ -30,13 +30,16 @@ PATIENCE_S = 240.0
 
 @contextmanager
 def coordinator(
-    folder: Path, method: Method, *, workers: int, rounds: int, linger_s: float = 2.0,
+    folder: Path, method: Method, *, workers: int, rounds: int | None, linger_s: float = 2.0,
     credentials: Credentials | None = None, tokens: int | None = None, listener: Any = None,
     deadline_s: float = 20.0, **more: Any,
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
-    training = Training(workers=workers, rounds=rounds, tokens=tokens)
+    training = Training(workers=workers, rounds=rounds or 1, tokens=tokens)
     configuration = user_configuration(method, training, SharedSettings(deadline_s=deadline_s))
+    if rounds is None:
+        del configuration["train"]["rounds"]
+        more |= {"method": method, "given_method": method}
     settings = CoordinatorSettings(
         store=folder / "run.sqlite",
         workers=workers,
@@ -74,7 +77,7 @@ def serving(settings: CoordinatorSettings, **options: Any) -> Iterator[str]:
 
 @contextmanager
 def coordinator_and_syncers(
-    folder: Path, method: Method, *, workers: int, rounds: int
+    folder: Path, method: Method, *, workers: int, rounds: int | None
 ) -> Iterator[str]:
     """A coordinator and the method's syncers, if it has any, in threads; gives the address."""
     with with_syncers(folder, method, workers, rounds) as (address, _):
@@ -86,7 +89,7 @@ def with_syncers(
     folder: Path,
     method: Method,
     workers: int,
-    rounds: int,
+    rounds: int | None,
     certificates: Path | None = None,
     *,
     tokens: int | None = None,
@@ -96,8 +99,9 @@ def with_syncers(
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
         method,
-        Training(workers=workers, rounds=rounds, tokens=tokens),
+        Training(workers=workers, rounds=rounds or 1, tokens=tokens),
         SharedSettings(deadline_s=20.0),
+        takes_rounds=rounds is None,
     )
     count = method.num_syncers
 

@@ -15,6 +15,7 @@ from gossamer.measure.settings import Measure
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
+from gossamer.methods.auto_outer import is_auto, resolve_outer
 from gossamer.migrations.defaults import (
     DIFFERENCES,
     as_released,
@@ -117,7 +118,10 @@ class CoordinatorSettings(FoundingSettings):
     workers: int = Field(ge=1, le=CLUSTER_WORKERS_MAX, description="number of planned workers")
     syncers: int = Field(default=0, ge=0, le=SYNCERS_MAX, description="number of syncers")
     newcomers: bool = Field(default=False, description="workers that were not planned can join")
-    rounds: int = Field(ge=1, description="number of rounds")
+    rounds: int | None = Field(ge=1, description="number of rounds; None: not known yet")
+    derives_rounds: bool = Field(
+        default=False, description="`rounds` follow from the programs' length, and change with it"
+    )
     deadline: Duration = Field(
         gt=0, description="time after which a worker without progress counts as lost"
     )
@@ -170,6 +174,28 @@ class CoordinatorSettings(FoundingSettings):
         method = self.configuration.get("method")
         return former_defaults_in(method) if isinstance(method, dict) else {}
 
+    @property
+    def has_given_rounds(self) -> bool:
+        """Return whether the user has set the rounds, which then decide the run's length."""
+        return self.rounds is not None and not self.derives_rounds
+
+    def with_rounds(self, rounds: int, outer: tuple[float, float] | None) -> CoordinatorSettings:
+        """Return the settings with derived rounds; `outer`: the run's values, if it has any."""
+        train = {**self.configuration["train"], "rounds": rounds}
+        configuration, method = {**self.configuration, "train": train}, self.method
+        if is_auto(method):
+            method = resolve_outer(method, self.workers, rounds, outer)
+            configuration["method"] = method.identity()
+        changed = {"configuration": configuration, "method": method, "rounds": rounds}
+        return self.model_copy(update=changed | {"derives_rounds": True})
+
+    def with_rounds_of(self, configuration: Any) -> CoordinatorSettings:
+        """Return the settings with the rounds of a stored or a received configuration, if any."""
+        match configuration:
+            case {"train": {"rounds": int(rounds)}, "method": dict(method)} if 0 < rounds < 1 << 53:
+                return self.with_rounds(rounds, outer_values_in(method))
+        return self
+
     def plan(self) -> RunSpec:
         """Return the run's size and settings, for the membership. Raises `ConfigError`."""
         if self.min_workers is not None and self.min_workers > self.workers:
@@ -179,7 +205,7 @@ class CoordinatorSettings(FoundingSettings):
         settings = SharedSettings(
             deadline_s=self.deadline, keepalive_s=self.keepalive_s, founding=self
         )
-        return RunSpec(self.workers, self.rounds, settings, self.syncers, self.newcomers)
+        return RunSpec(self.workers, self.rounds or 0, settings, self.syncers, self.newcomers)
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a coordinator resumes a stored run."""
@@ -199,8 +225,9 @@ class CoordinatorSettings(FoundingSettings):
         difference = first_difference(identity, self.identity())
         if difference is None:
             return False
+        is_finished = membership.get("phase") == "ended" and self.has_given_rounds
         try:
-            self._check_changes(identity, is_finished=membership.get("phase") == "ended")
+            self._check_changes(identity, is_finished=is_finished)
         except ConfigError as error:
             raise ConfigError(
                 f"{self.store} holds a run of another configuration: {error}; resume with "
@@ -215,7 +242,7 @@ class CoordinatorSettings(FoundingSettings):
             records = _with_checkpoints(membership["seats"])
             away = f"remove {self.store}"
             check_none_left_behind(
-                records, self.workers, self.rounds, "with worker {}".format, away
+                records, self.workers, self.rounds or 0, "with worker {}".format, away
             )
         return True
 

@@ -97,7 +97,9 @@ def launch(
     ] = None,
     rounds: Annotated[
         int | None,
-        typer.Option(metavar="N", help="Number of rounds; default: train.rounds of the recipe."),
+        typer.Option(
+            metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
+        ),
     ] = None,
     restarts: RestartsOption = None,
     out: OutOption = None,
@@ -129,7 +131,7 @@ def launch(
 
         gossamer launch --resume runs/real
 
-        gossamer launch --method diloco:inner_steps=50 --workers 2 --rounds 20 -- python train.py
+        gossamer launch --method diloco:inner_steps=50 --workers 2 -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address

@@ -42,7 +42,12 @@ def prepare(
     ] = None,
     method: MethodOption = None,
     workers: Annotated[int | None, typer.Option(metavar="N", help="Number of sites.")] = None,
-    rounds: Annotated[int | None, typer.Option(metavar="N", help="Number of rounds.")] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
+        ),
+    ] = None,
     add_site: Annotated[
         bool, typer.Option("--add-site", help="Write the file of one more site.")
     ] = False,
@@ -60,7 +65,7 @@ def prepare(
 
         gossamer prepare my.toml --coordinator 10.0.0.1:7700 --out my-run
 
-        gossamer prepare --method gasloc --workers 3 --rounds 20 --coordinator a.org:443 --out abc
+        gossamer prepare --method gasloc --workers 3 --coordinator a.org:443 --out abc
 
         gossamer prepare --out my-run --add-site
     """

@@ -154,7 +154,10 @@ def coordinator(
         ),
     ] = None,
     workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
-    rounds: Annotated[int | None, typer.Option(help="With --method: number of rounds.")] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(help="With --method: number of rounds; default: the program's length."),
+    ] = None,
     begin_again: BeginAgainOption = False,
     metrics: MetricsOption = None,
     changes: SetOption = None,
@@ -170,7 +173,7 @@ def coordinator(
 
         gossamer coordinator cluster --listen 10.0.0.1:7700 --certs certs
 
-        gossamer coordinator --method diloco:inner_steps=50 --workers 2 --rounds 20
+        gossamer coordinator --method diloco:inner_steps=50 --workers 2
 
         gossamer coordinator cluster --begin-again
     """
@@ -246,8 +249,8 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         raise RunFailed(f"the run has ended, but its result is spoilt: {status.failure}")
     new = "`gossamer prepare`" if is_supervised() else "--store, or --begin-again"
     print_note(
-        f"the run has ended after {status.num_rounds} rounds; to train on, set more rounds, and "
-        f"start everything again; a new run needs another {new}"
+        f"the run has ended after {status.num_rounds} rounds; to train on, set more rounds or a "
+        f"longer loop, and start everything again; a new run needs another {new}"
     )
 
 
@@ -300,10 +303,9 @@ def user_loops_of(
     method: str | None, workers: int | None, rounds: int | None, changes: list[str]
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the settings and the configuration of a run of users' own training loops."""
-    if method is None or workers is None or rounds is None:
+    if method is None or workers is None:
         raise ConfigError(
-            "give a RECIPE, or --method, --workers and --rounds for programs that join by "
-            "themselves"
+            "give a RECIPE, or --method and --workers for programs that join by themselves"
         )
     return of_user_loops(method, workers, rounds, changes, allowed=SETTINGS, base=Path.cwd())
 

@@ -204,7 +204,9 @@ def _job_of_run(
     recipe, _ = user_loops_of(
         method,
         run.workers if workers is None else workers,
-        run.rounds if rounds is None else rounds,
+        (run.rounds or None) if rounds is None else rounds,
         [*taken, *changes],
     )
-    return UserSyncerJob(built_in or recipe.method, recipe.train, settings_of(recipe))
+    return UserSyncerJob(
+        built_in or recipe.method, recipe.train, settings_of(recipe), takes_rounds=rounds is None
+    )

@@ -152,8 +152,8 @@ def _resolved(settings: PreparedSettings) -> tuple[Recipe, dict[str, Any]]:
         recipe = load_recipe(Path(settings.recipe), [*settings.changes, "run.world=cluster"])
         prepare(recipe)
         configuration = job_of(recipe).configuration
-    elif settings.method is None or settings.workers is None or settings.rounds is None:
-        raise ConfigError("give a RECIPE, or --method, --workers and --rounds for your own program")
+    elif settings.method is None or settings.workers is None:
+        raise ConfigError("give a RECIPE, or --method and --workers for your own program")
     else:
         allowed = [key for key in (*SETTINGS, "cluster.restarts") if key not in _REPLACED]
         run = settings.method, settings.workers, settings.rounds, settings.changes

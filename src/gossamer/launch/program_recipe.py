@@ -36,7 +36,7 @@ SETTINGS = (
 def of_user_loops(
     method: str,
     workers: int,
-    rounds: int,
+    rounds: int | None,
     changes: Sequence[str],
     *,
     allowed: Sequence[str],
@@ -46,6 +46,8 @@ def of_user_loops(
 
     Args:
         method: NAME or NAME:key=value,...
+        rounds: None: the programs give the length. The configuration then has no train.rounds,
+            and the recipe's mean nothing.
         changes: KEY=VALUE of settings that are `allowed`.
         base: the folder that paths in them begin at.
 
@@ -66,11 +68,14 @@ def of_user_loops(
             )
     tables = {
         "method": {"name": "diloco"},
-        "train": {"workers": workers, "rounds": rounds},
+        "train": {"workers": workers, "rounds": 1 if rounds is None else rounds},
         "run": {"world": "cluster"},
     }
     common = build_recipe(apply_overrides(tables, list(changes)), base=base)
     recipe = variant(common, method, base=base)
     if recipe.train.tokens is not None:
         training_of(recipe.method, recipe.train)  # refuses a method that tokens cannot end
-    return recipe, user_configuration(recipe.method, recipe.train, settings_of(recipe))
+    configuration = user_configuration(recipe.method, recipe.train, settings_of(recipe))
+    if rounds is None:
+        del configuration["train"]["rounds"]
+    return recipe, configuration

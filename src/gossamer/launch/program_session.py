@@ -13,6 +13,8 @@ from pydantic import Field
 
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.events import Failed
@@ -55,7 +57,9 @@ class LaunchedProgram(Settings):
     directory: Path = Field(description="working directory of the command")
     method: str = Field(description="NAME or NAME:key=value,...")
     workers: int = Field(ge=1, description="number of workers")
-    rounds: int = Field(ge=1, description="number of rounds")
+    rounds: int | None = Field(
+        default=None, ge=1, description="number of rounds; if unset: the program gives the length"
+    )
     changes: tuple[str, ...] = Field(default=(), description="further settings, each KEY=VALUE")
     on: On = Field(
         default="local", description="local: on this machine; ray: on the nodes of a Ray cluster"
@@ -105,11 +109,11 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
         given: fields of `LaunchedProgram`.
         changes: KEY=VALUE of further settings.
     """
-    missing = [f"--{name}" for name in ("method", "workers", "rounds") if name not in given]
+    missing = [f"--{name}" for name in ("method", "workers") if name not in given]
     if missing:
         raise ConfigError(
             f"a program needs {' and '.join(missing)} too, such as --method diloco:inner_steps=50 "
-            f"--workers 2 --rounds 20"
+            f"--workers 2"
         )
     asked = LaunchedProgram(**given, changes=tuple(changes), directory=Path.cwd())
     recipe, _ = asked.resolved()  # which refuses before anything is made
@@ -132,6 +136,9 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"with: {how_to_resume(folder)}"
         )
     kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
+    recorded = next(configurations_in(folder), None) if kept.rounds is None else None
+    if recorded is not None:  # the coordinator has resolved them
+        kept = _with_outer_values(kept, outer_values_in(recorded["method"]))
     _, old = kept.resolved()
     of_method = [change for change in changes if change.startswith("method.")]
     others = (*kept.changes, *(change for change in changes if change not in of_method))
@@ -141,8 +148,8 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     asked = _with_outer_values(asked, outer_values_in(old["method"]))
     recipe, new = asked.resolved()  # which refuses before anything is changed
     method = recipe.method
-    is_finished = (folder / SUMMARY).is_file()
-    if is_finished and asked.rounds <= kept.rounds:
+    is_finished = (folder / SUMMARY).is_file() and asked.rounds is not None
+    if is_finished and (asked.rounds or 0) <= (kept.rounds or 0):
         raise ConfigError(
             f"the run in {str(folder)!r} has finished; nothing is left to do (for more rounds "
             f"add --rounds N)"
@@ -153,13 +160,13 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"{kept.workers}, not with {asked.workers}; leave out --workers"
         )
     check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
-    start = first_round(folder, asked.workers, asked.rounds, method.num_syncers)
+    start = first_round(folder, asked.workers, asked.rounds or ENDLESS, method.num_syncers)
     if start is None:
         raise ConfigError(
             f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
-    if asked.rounds < start[1]:
+    if asked.rounds is not None and asked.rounds < start[1]:
         raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
     clear(folder)
@@ -180,7 +187,9 @@ def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) 
     method = asked.resolved()[0].method
     if not is_auto(method):
         return asked
-    values = kept or method.outer_for(asked.workers, asked.rounds)
+    values = kept or (asked.rounds and method.outer_for(asked.workers, asked.rounds))
+    if not values:
+        return asked
     return _with_setting(asked, f"outer=fixed,{str(values).replace(' ', '')}")
 
 
@@ -252,11 +261,9 @@ class ProgramSession(Session):
             "method": recipe.method.name,
             "workers": settings.workers,
             "syncers": settings.syncers,
-            "rounds": plan.asked.rounds,
             "inner_steps": recipe.method.inner_steps,
             "seed": recipe.seed,
             "world": "cluster",
-            "settings": configuration,
         }
         self._file: MetricsFile | None = None
         self._cannot_write = False
@@ -284,7 +291,8 @@ class ProgramSession(Session):
         asked = self._plan.asked
         folder = self._plan.folder.resolve()
         arguments = ["--method", asked.method, "--workers", str(asked.workers)]
-        arguments += ["--rounds", str(asked.rounds), "--join", coordinator]
+        arguments += ["--rounds", str(asked.rounds)] if asked.rounds else []
+        arguments += ["--join", coordinator]
         arguments += ["--index", str(index), "--out", str(folder)]
         for change in asked.changes:
             if not change.strip().startswith("cluster."):  # those are the launcher's
@@ -296,10 +304,12 @@ class ProgramSession(Session):
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         self._generation = max(self._generation, fields.get("generation", 0))
         carried = {"clock_s": time.time(), "generation": self._generation}
+        settings = self._coordinator.settings
         try:
-            if self._file is None:
+            if self._file is None or self._about["rounds"] != settings.rounds:
                 file = MetricsFile(self._plan.folder)
                 file.prepare()
+                self._about |= {"rounds": settings.rounds, "settings": settings.configuration}
                 self._about["run_id"] = self._coordinator.membership.run_id
                 file.append("start", carried | self._about)
                 self._file = file

@@ -40,7 +40,7 @@ def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> Rol
             raise ConfigError(f"{path} holds no run; start the run again, and then roll it back")
         identity = saved["identity"]
         plan = RunSpec(
-            identity["workers"], identity["rounds"], SharedSettings(), identity["syncers"]
+            identity["workers"], identity["rounds"] or 0, SharedSettings(), identity["syncers"]
         )
         membership = persistence.load(plan, saved["membership"], now_s=0.0)
         if is_launched:

@@ -9,6 +9,7 @@ tell each other what is wrong.
 from __future__ import annotations
 
 import json
+from enum import IntEnum
 from functools import cached_property
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -45,6 +46,7 @@ _COMPARED = ("configuration", "task")  # fields with settings, which must arrive
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
 Counter = Annotated[int, Field(ge=0, lt=1 << 53)]
+Positive = Annotated[int, Field(ge=1, lt=1 << 53)]
 RoundOrNone = Annotated[int, Field(ge=-1, lt=1 << 53)]  # -1: before the first
 Seconds = Annotated[float, Field(ge=0)]
 Short = Annotated[str, Field(max_length=_SHORT_MAX)]
@@ -60,6 +62,7 @@ Role = Literal["worker", "syncer"]
 Phase = Literal["waiting", "joining", "running", "finished", "lost"]
 RunPhase = Literal["gathering", "running", "ended"]
 Start = Literal["wait", "seed", "checkpoint", "donor", "learners", "over"]
+Pace = Literal["short_last_round", "long_last_round", "asynchronous"]
 LeaveCause = Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
 
 
@@ -178,6 +181,65 @@ class Reserved(Message):
     step_offset: int = 0  # see `cluster.changes.step_offset`
 
 
+class SiteData(Message):
+    """A site's prepared loader."""
+
+    batch: Positive  # over the site's ranks
+    accumulate: Positive = 1
+    examples: Counter | None = None  # None: unknown
+    is_shared: bool = True  # all sites have this dataset
+
+
+class Length(Message):
+    """The length that a program asks for, and how its method makes rounds of the steps."""
+
+    steps: Positive
+    epochs: Positive | None = None
+    inner_steps: Positive
+    pace: Pace = "short_last_round"
+
+    def __str__(self) -> str:
+        steps = f"{self.steps} steps"
+        return f"{self.epochs} epoch{'s' * (self.epochs > 1)} ({steps})" if self.epochs else steps
+
+
+class Reached(Message):
+    """A boundary that a run has reached, with the settings that it had there."""
+
+    generation: Counter = 0
+    round: Counter
+    step: Counter
+    epoch_steps: Counter | None = None
+    outer: tuple[float, float] | None = None
+
+
+class Stage(IntEnum):
+    """What a program knows: its batch, then its accumulation, and at its start its length."""
+
+    BATCH = 0
+    ACCUMULATION = 1
+    START = 2
+
+
+class Declaration(Message):
+    """What a site's program is going to train; see `cluster.coordinator.declarations`."""
+
+    worker: Index
+    stage: Stage
+    data: SiteData | None = None
+    length: Length | None = None
+    yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
+    saved: Annotated[tuple[Reached, ...], Field(max_length=SERIES_REPORTED)] = ()
+
+
+class Agreement(Message):
+    """The planned sites' loaders, their common length, and the rounds that it needs (or 0)."""
+
+    sites: tuple[SiteData, ...] = ()
+    length: Length | None = None
+    rounds: Counter = 0
+
+
 class Busy(Message):
     """Work of unknown length between two steps, for which the others wait."""
 
@@ -281,6 +343,7 @@ class View(Message):
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0
     has_one_start: bool = False  # all processes are known to have built the same bits
+    agreement: Agreement | None = None  # for a coordinator that loses its store
 
     def rollbacks_until(self, generation: int) -> tuple[Rollback, ...]:
         """Return the rollbacks that have led to a generation."""
@@ -650,7 +713,7 @@ class Status(Message):
     phase: RunPhase
     note: Text
     num_workers: Counter
-    num_rounds: Counter
+    num_rounds: Counter  # 0: the programs have yet to declare their length
     round: RoundOrNone  # the newest that anybody has started
     epoch: Counter
     members: tuple[Index, ...]  # of that round, those lost left out
@@ -686,13 +749,21 @@ class RunSettings(Message):
     outer: tuple[float, float] | None  # see `Status`
     former_defaults: dict[str, bool | int]
     workers: Counter
-    rounds: Counter
+    rounds: Counter  # 0 as in `Status`
+    has_given_rounds: bool = True  # False: they follow from the programs' length
     tokens: Annotated[float, Field(ge=1)] | None
     batch_sizes: tuple[Counter, ...] | None
     seed: int
     deadline_s: Seconds
     keepalive_s: Seconds
     rejoin_moments: Literal["donor", "reset", "keep"]
+
+
+class Declared(Message):
+    """The answer to a `Declaration`."""
+
+    agreement: Agreement
+    settings: RunSettings
 
 
 class Announcement(Message):
@@ -713,6 +784,8 @@ KINDS: dict[str, type[Message]] = {
     "refused": Refusal,
     "reserve": ReserveRequest,
     "reserved": Reserved,
+    "declare": Declaration,
+    "declared": Declared,
     "join": JoinRequest,
     "joined": JoinReply,
     "watch": WatchRequest,

@@ -110,6 +110,7 @@ class RunSpec:
 
 
 SUPERSEDED, UNDECIDED = "superseded", "undecided"  # refusals of a result, see `check_result`
+STOPPING = "stopping"  # the refusal of a site that has yet to join a run that is being stopped
 
 
 class EventRefused(Exception):

@@ -117,6 +117,7 @@ class Membership:
         self.losses: list[Loss] = []
         self.accounts = Accounts(range(plan.num_workers, plan.num_planned))
         self.leaving: set[int] = set()  # being drained, see `drain`
+        self.absent: set[int] = set()  # were waited for in vain before the others joined
         self.has_long_rounds = False  # when the run was stopped
         self.were_leaving: set[int] = set()  # before a restart; holds if one of them is still there
         self.overdue: dict[int, str] = {}  # by peer id: why its lease is over, if it is kept
@@ -148,6 +149,7 @@ class Membership:
         Workers that were drained while the others continued are not among them.
         """
         planned = self.seats[: self.plan.num_planned]
+        planned = [record for record in planned if record.alive or record.worker not in self.absent]
         return [record for record in planned if (record.phase, record.cause) != ("lost", "drained")]
 
     @property
@@ -776,6 +778,7 @@ class Membership:
             self.log.restart(round_index, members)
             self.log.start(max(rounds.values()) - 1)
         self.phase = "running"
+        self.absent = set()
         for record in workers_of(self.seats):
             if not record.alive:  # the run has continued without its state
                 record.rounds_completed = 0

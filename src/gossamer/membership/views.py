@@ -119,7 +119,7 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     absent = [record for record in membership.awaited if record not in ready]
     names = _names([record.worker for record in absent], plan)
     note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
-    if not ready and membership.log.newest_started >= plan.num_rounds - 1:
+    if not ready and membership.log.newest_started >= plan.num_rounds - 1 >= 0:
         return f"{note}; if they have finished the last round, the run is over"
     workers = [record for record in ready if record.role == "worker"]
     rounds = rounds_to_resume_from(

@@ -81,7 +81,7 @@ class ClusterView:
         done = min((w["rounds_completed"] for w in workers.values() if _trains(w)), default=0)
         total = status["num_rounds"]
         head = Table.grid(padding=(0, 2))
-        bar = ProgressBar(total=total, completed=done, width=24)
+        bar = ProgressBar(total=total or None, completed=done, width=24)
         if not any(map(_trains, workers.values())):
             self._ends = []  # a run that resumes has not done its earlier rounds in this time
         elif not self._ends or self._ends[-1][0] != done:
@@ -91,9 +91,8 @@ class ClusterView:
         left = "" if left_s is None else f", about {format_duration(left_s)} left"
         steps = [w["step"] for w in workers.values() if _trains(w) and w["step"]]
         step = f", step {min(steps)}" if steps else ""
-        head.add_row(
-            Text(printable(self.title), style="bold"), bar, f"{done} of {total} rounds{step}{left}"
-        )
+        position = f"{done} of {total} rounds{step}{left}" if total else "starting"
+        head.add_row(Text(printable(self.title), style="bold"), bar, position)
         parts: list[RenderableType] = [head]
         if status["note"]:
             parts.append(Text(printable(status["note"]), style="yellow"))

@@ -78,7 +78,7 @@ def test_an_epoch_is_one_pass_of_all_sites_and_the_last_round_is_short(tmp_path,
             for batch in loader:
                 program.step(batch, epoch)
 
-    a, b = together(tmp_path, method, 6, loop)
+    a, b = together(tmp_path, method, None, loop)
     for epoch in range(2):
         batches = [batch for at, *_, batch in a.notes + b.notes if at == epoch]
         assert sorted(n for batch in batches for n in batch) == list(range(105))
@@ -94,6 +94,7 @@ def test_a_lost_sites_examples_are_trained_by_the_other_at_the_runs_rates(tmp_pa
         for epoch in run.epochs(2):
             for batch in loader:
                 if run.worker == 1 and len(program.notes) == H + 2:
+                    run.finish(MemoryError())
                     return
                 program.step(batch, epoch)
 

@@ -29,13 +29,15 @@ from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_chan
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
-from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
+from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Announcement,
     DataAnswer,
     DataClaim,
+    Declaration,
+    Declared,
     Dismissed,
     DismissRequest,
     EarlyLosses,
@@ -74,7 +76,7 @@ from gossamer.membership.protocol import (
     decode,
     encode,
 )
-from gossamer.membership.spec import KEEPALIVE_S, SUPERSEDED, UNDECIDED
+from gossamer.membership.spec import KEEPALIVE_S, STOPPING, SUPERSEDED, UNDECIDED
 from gossamer.notices import notify
 from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
@@ -202,6 +204,10 @@ class Client:
         """
         request = ReserveRequest(worker=worker, address=address)
         return await self._call_with_retries("Reserve", request, Reserved, patience_s, idle=True)
+
+    async def declare(self, own: Declaration) -> Declared:
+        """Wait for the sites' agreement. Raises as `join` does, and `Interrupted` after a stop."""
+        return await self._call_with_retries("Declare", own, Declared, idle=True)
 
     async def join(
         self,
@@ -572,6 +578,8 @@ class Client:
             raise OutOfSync(answer.message)
         if answer.code == SUPERSEDED:
             raise TooLate(answer.message)
+        if answer.code == STOPPING:
+            raise Interrupted(answer.message)
         if answer.permanent:
             raise JoinRefused(answer.code, answer.message)
         if answer.code == "run":

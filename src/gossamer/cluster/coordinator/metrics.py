@@ -34,7 +34,7 @@ def run_metrics(
     expiry = {name: end.timestamp() for name, end in ends.items()}
     return [
         _gauge("run_active", "1 until the run has finished or is stopped.", is_active),
-        _gauge("rounds_planned", "Rounds of the whole run.", membership.plan.num_rounds),
+        _gauge("rounds_planned", "Rounds of the whole run.", membership.plan.num_rounds or None),
         _gauge("useful_seconds", "Time of all sites whose work reaches the model.", total.useful_s),
         _gauge("spent_seconds", "Time of all sites.", total.time_s),
         _gauges("certificate_expiry_timestamp_seconds", "End of validity.", expiry, "holder"),

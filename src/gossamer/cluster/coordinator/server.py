@@ -37,8 +37,9 @@ from gossamer.cluster.coordinator.admission import (
     refusal,
 )
 from gossamer.cluster.coordinator.adviser import Adviser
-from gossamer.cluster.coordinator.client import FORGOTTEN, SERVICE
+from gossamer.cluster.coordinator.client import AWAY_PATIENCE_S, FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
+from gossamer.cluster.coordinator.declarations import Declarations
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
@@ -77,6 +78,8 @@ from gossamer.membership.protocol import (
     Announcement,
     DataAnswer,
     DataClaim,
+    Declaration,
+    Declared,
     Dismissed,
     DismissRequest,
     EarlyLosses,
@@ -89,6 +92,7 @@ from gossamer.membership.protocol import (
     JoinRequest,
     LeaveRequest,
     Message,
+    Reached,
     ReassignRequest,
     Report,
     Reserved,
@@ -100,6 +104,7 @@ from gossamer.membership.protocol import (
     RunSettings,
     SettingsRequest,
     Sketch,
+    Stage,
     Status,
     StatusRequest,
     View,
@@ -110,6 +115,7 @@ from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
+from gossamer.methods.auto_outer import outer_note
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -118,6 +124,7 @@ KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
+_NO_LENGTH = "waiting for the programs to start, and to say how long they train"
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -171,7 +178,7 @@ class Coordinator:
             saved = self._store.load()
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
             self._listed_at_start = self._gate.listed()
-            self.membership = self._resume(saved)
+            self.membership = self._resume(saved := self._load_length(saved))
             if saved is not None and saved["membership"]["run_id"] == self.membership.run_id:
                 stored.take_lineage(self.membership, saved["membership"], self._clock.now())
             with self.notices.entered():
@@ -206,6 +213,19 @@ class Coordinator:
         self._closing = self._is_closed = False
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
+
+    def _load_length(self, saved: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Take the stored run's length; return that run, or None if it never had a length."""
+        if saved is not None and saved["identity"]["rounds"] is None:
+            saved = None
+        kept = {} if saved is None or self.settings.begin_again else saved
+        self._declarations = Declarations(kept.get("declarations", {}), self._clock.now)
+        self._has_length = self.settings.has_given_rounds  # a stored one may have been edited since
+        self._started_s = self._clock.now()
+        if kept and not self._has_length:
+            self.settings = self.settings.with_rounds_of(kept["identity"]["configuration"])
+            self._plan = self.settings.plan()
+        return saved
 
     def _resume(self, saved: dict[str, Any] | None) -> Membership:
         """Return the stored run, or a new one."""
@@ -361,6 +381,9 @@ class Coordinator:
         status = status_of(self.membership, now, events)
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
         status = status.model_copy(update=self._of_history())
+        status = status.model_copy(update={"note": self._waits_for()})
+        if not self._has_length and status.phase == "ended":  # its programs may ask for more
+            status = status.model_copy(update={"phase": "gathering"})
         if self._expiry not in status.note:  # its warning soon leaves the newest events
             note = "; ".join(filter(None, (status.note, self._expiry)))
             status = status.model_copy(update={"note": note})
@@ -372,6 +395,14 @@ class Coordinator:
         return status.model_copy(
             update={**kept, "task": task, "advice": self.advice, "platforms": platforms}
         )
+
+    def _waits_for(self) -> str:
+        """Return what the run is waiting for; empty if for nothing."""
+        if self._has_length or self._declarations.note:
+            return self._declarations.note or note_of(self.membership)
+        if self.membership.phase == "ended":
+            return f"the run has ended; for up to {AWAY_PATIENCE_S:g} s programs may ask for more"
+        return _NO_LENGTH
 
     def _of_history(self) -> dict[str, Any]:
         """Return the fields of the status that come from the history."""
@@ -437,6 +468,7 @@ class Coordinator:
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
                 "step_offsets": self._offsets.dump(),
+                "declarations": self._declarations.dump(),
                 "revoked": self._gate.dump(),
             }
             try:
@@ -447,7 +479,12 @@ class Coordinator:
             self._stored = newest
             for kind, fields in events:
                 self._emit(kind, fields)
-        note = note_of(membership)
+        if not self._has_length:
+            is_over = self._clock.now() > self._started_s + AWAY_PATIENCE_S
+            self._has_length = (is_over and membership.phase == "ended") or any(
+                record.alive and not record.settling for record in membership.seats
+            )
+        note = self._waits_for()
         if not lazy or note != self._note:
             self._view = encode(self._new_view())
             self._note = note
@@ -458,7 +495,8 @@ class Coordinator:
         runs = any(
             record.role == "worker" and record.phase == "running" for record in membership.seats
         )
-        if (membership.phase == "ended" and not runs) or stopped:
+        expects_sites = not self._has_length or self._declarations.present
+        if (membership.phase == "ended" and not runs and not expects_sites) or stopped:
             self.ended.set()
         for ping in membership.take_pings():
             self._start_task(self._ping(ping))
@@ -469,6 +507,7 @@ class Coordinator:
         # Those of lost processes count too: the others may have taken their weights.
         starts = {self._start_digests.get(peer.worker) for peer in view.peers}
         has_one_start = len(starts) == 1 and all(starts)
+        view = view.model_copy(update={"agreement": self._declarations.agreed})
         return view.model_copy(update={"editions": editions, "has_one_start": has_one_start})
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
@@ -572,6 +611,7 @@ class Coordinator:
     def _handlers(self) -> grpc.GenericRpcHandler:
         unary = {
             "Reserve": (ReserveRequest, self._reserve),
+            "Declare": (Declaration, self._declare),
             "Join": (JoinRequest, self._join),
             "Restore": (RestoreRequest, self._restore),
             "Report": (Report, self._report),
@@ -620,12 +660,60 @@ class Coordinator:
         reserved = await self._reservations.reserve(request.model_copy(update={"worker": worker}))
         if not can_be_dialled:  # its end would not be seen; its certificate gives it the index
             self._reservations.end(reserved.worker)
+        self._declarations.forget(reserved.worker)
         tokens = self.settings.configuration.get("train", {}).get("tokens")
         offset = self._offsets.of(reserved.worker)
         return reserved.model_copy(update={"tokens": tokens, "step_offset": offset})
 
+    async def _declare(self, request: Declaration, context: Any) -> Declared:
+        self._certified(context, request.worker)
+        declarations = self._declarations
+        agreement = declarations.answer(request, self.membership, self.settings)
+        if request.stage == Stage.START:
+            if not self.settings.has_given_rounds and agreement.rounds != self.settings.rounds:
+                self._derive_rounds(agreement.rounds)
+            self._has_length = True
+            self.membership.absent = set(declarations.absent)
+            if agreement != declarations.agreed:
+                declarations.agreed = agreement
+                self.membership.revision += 1
+        return Declared(agreement=agreement, settings=settings_to_share(self.settings))
+
+    def _derive_rounds(self, rounds: int) -> None:
+        """Give the run the rounds that its programs need. Raises `EventRefused`."""
+        if not rounds or any(r.alive and not r.settling for r in self.membership.seats):
+            text = (
+                f"this program's length does not fit the {self.settings.rounds} rounds with which "
+                f"others have joined; run `gossamer stop`, and start everything again"
+            )
+            raise EventRefused("length", text, permanent=True)
+        reached = self._declarations.resumed_from(self.membership)
+        if reached is None:  # nothing is trained, so "auto" chooses for this length
+            method = self.settings.given_method or self.settings.method
+            if not self.membership.history:
+                self.settings = self.settings.model_copy(update={"method": method})
+            if note := outer_note(method, self.settings.workers, rounds):
+                notify("auto_outer", note, severity="info")
+        self._replan(self.settings.with_rounds(rounds, reached.outer if reached else None))
+        notify("rounds_derived", f"the programs' length gives {rounds} rounds", severity="info")
+
+    def _replan(self, settings: CoordinatorSettings) -> None:
+        """Continue with other rounds, as after a restart with them; no process takes part."""
+        old, now = self.membership, self._clock.now()
+        self.settings, self._plan = settings, settings.plan()
+        new = Membership(self._plan, old.run_id, now_s=now)
+        if old.base or any(record.incarnation for record in old.seats):
+            new = self._without_store(old.run_id, history=old.history)
+        stored.take_lineage(new, stored.dump(old), now)
+        self._take_over(new, known=self._known)
+
     def _check_configuration(self, request: JoinRequest | RestoreRequest) -> None:
         """Refuse other settings; but the first process of a lost run brings its former defaults."""
+        if self.settings.rounds is None:  # the process has them from a coordinator before this one
+            with contextlib.suppress(ValueError, RecursionError):  # refused below
+                settings = self.settings.with_rounds_of(json.loads(request.configuration))
+                check_configuration(settings.configuration, request)
+                self._replan(settings)
         membership = self.membership
         is_empty = membership.is_untouched and not any(s.alive for s in membership.seats)
         if self._is_free_for(request.run_id) or (is_empty and request.run_id == membership.run_id):
@@ -659,6 +747,7 @@ class Coordinator:
         record = self.membership.join(request.model_copy(update={"rollbacks": rollbacks}), now)
         self._start_digests[record.worker] = request.start_digest
         self._reservations.end(record.worker)
+        self._declarations.forget(record.worker)
         if self._relaying is not None:
             self._relaying.note_join(record.worker, can_be_dialled=can_be_dialled)
         if note is not None:
@@ -698,6 +787,7 @@ class Coordinator:
             came = self.membership.seats if is_here else ()
             rebuilt = stored.rebuild(self._plan, view, came=came, now_s=self._clock.now())
             self._take_over(rebuilt, known=view.revision)
+            self._declarations.agreed = view.agreement
             self._gate.revoke(dict(view.editions))
             self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
             self._emit("restored", dict(Restored(run_id=request.run_id, worker=request.worker)))
@@ -753,6 +843,12 @@ class Coordinator:
         self._certified(context, request.worker)
         membership = self.membership
         membership.living(request)
+        self._declarations.reached = Reached(
+            generation=membership.generation,
+            round=request.claim.round,
+            step=request.claim.step,
+            epoch_steps=request.claim.division.batching.epoch_steps,
+        )
         # One that has finished keeps its claim, or its last round would seem to be lost.
         phases = ("joining", "running", "finished")
         workers = [own for own in membership.seats if own.role == "worker" and own.phase in phases]
@@ -828,7 +924,8 @@ class Coordinator:
         return self.status()
 
     async def _run_settings(self, request: SettingsRequest, context: Any) -> RunSettings:
-        return settings_to_share(self.settings)
+        shared = settings_to_share(self.settings)
+        return shared if self._has_length else shared.model_copy(update={"rounds": 0})
 
     async def _announce(self, request: Announcement, context: Any) -> Roster:
         if self._relaying is None or common_name_of(context) != RELAY_NAME:

@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import torch.distributed as dist
 
-from gossamer.cluster.coordinator.run_settings import fetch_settings, method_of
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.run_settings import method_of
 from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
 from gossamer.cluster.join.evaluation import Evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import LONGEST_BUSY_S, RunSettings
+from gossamer.membership.protocol import LONGEST_BUSY_S, M, RunSettings
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.notices import notify
@@ -131,27 +134,40 @@ def default_group(environment: WorkerEnvironment) -> dist.ProcessGroup | None:
 
 def method_of_run(options: Options, site: Site) -> Method:
     """Return the coordinator's method on all ranks. Raises `ConfigError` or `RunFailed`."""
-    fields = site.broadcast(lambda: _wait_for_settings(options).model_dump(mode="json"))
-    settings = RunSettings.model_validate(fields, strict=False)
+    settings = ask_coordinator(options, site, Client.settings, RunSettings)
     check_takes_programs(settings, options.address)
     return method_of(settings, option="gm.join(method=...)")
 
 
-def _wait_for_settings(options: Options) -> RunSettings:
-    """Fetch the settings in another thread, as a notebook's own has an event loop already."""
-    _, credentials = own_credentials(options.certificates, options.worker)
+def ask_coordinator(
+    options: Options, site: Site, ask: Callable[[Client], Coroutine[Any, Any, M]], kind: type[M]
+) -> M:
+    """Return the answer to rank 0's request on all ranks, however long it takes.
+
+    It asks in another thread, as a notebook's own has an event loop already.
+    """
     abandoned = threading.Event()  # or Ctrl-C would have to wait for the coordinator too
 
-    async def fetch() -> RunSettings:
-        task = asyncio.create_task(fetch_settings(options.address, credentials, options.proxy))
+    async def fetch() -> M:
+        _, credentials = own_credentials(options.certificates, options.worker)
+        client = Client(options.address, credentials=credentials, proxy=options.proxy)
+        task = asyncio.create_task(ask(client))
         while not task.done() and not abandoned.is_set():
             await asyncio.wait([task], timeout=0.1)
         task.cancel()
+        await client.close()
         return await task
+
+    def answer() -> dict[str, Any]:
+        done, _ = wait(asked, site.sign_every_s)
+        return done.pop().result().model_dump(mode="json") if done else {}
 
     with ThreadPoolExecutor(1, "gossamer", options.events.notices.enter) as thread:
         try:
-            return thread.submit(asyncio.run, fetch()).result()
+            asked = [thread.submit(asyncio.run, fetch())] if site.is_leader else []
+            while not (fields := site.broadcast(answer)):
+                pass
+            return kind.model_validate(fields, strict=False)
         finally:
             abandoned.set()
 
@@ -161,7 +177,7 @@ def check_takes_programs(settings: RunSettings, address: str) -> None:
     if settings.has_recipe:
         raise ConfigError(
             f"the run at {address} trains a recipe, so `gm.join` cannot take part; start a worker "
-            f"with that recipe, or make a run with --method, --workers and --rounds in its place"
+            f"with that recipe, or make a run with --method and --workers in its place"
         )
 
 

@@ -34,6 +34,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
+from gossamer.cluster.join import declaring
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
@@ -45,6 +46,7 @@ from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.options import (
     Options,
     allowance_s,
+    ask_coordinator,
     check_given_address,
     check_method,
     check_takes_programs,
@@ -62,7 +64,7 @@ from gossamer.cluster.join.schedules import (
     metric_warning,
     steps_left_in,
 )
-from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
@@ -79,7 +81,14 @@ from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Reserved, RunSettings
+from gossamer.membership.protocol import (
+    Declaration,
+    Length,
+    Reserved,
+    RunSettings,
+    SiteData,
+    Stage,
+)
 from gossamer.membership.spec import Moments
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
@@ -128,7 +137,7 @@ def join(
 ) -> Run:
     """Join the run of the coordinator at `address` from your own training loop.
 
-    Start the coordinator with `gossamer coordinator --method NAME:... --workers N --rounds N`. All
+    Start the coordinator with `gossamer coordinator --method NAME:... --workers N`. All
     workers must build the same model, with the same frozen weights; this is checked. The others
     begin with the first worker's parameters. Use the returned `Run` in a `with` statement, or call
     its `start` and `finish`.
@@ -360,6 +369,10 @@ class Run(Loops):
     _credentials: Credentials | None  # set when the worker index is reserved
     _settings: RunSettings  # of the run at that time
     _wanted: tuple[int, int | None] | None = None  # the program's steps, and epochs if it has any
+    _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
+    _yields_to_rounds = False  # see `Declaration`
+    _declared_data: SiteData | None = None
+    _awaits_loop = False  # it was entered without a length, so `steps` or `epochs` will start it
     _last_loss: Tensor | float | Closure = math.nan
     _has_asked_to_end = False
     _has_logged_late = False
@@ -403,7 +416,7 @@ class Run(Loops):
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
         self._check_new()
-        check_pace(scheduler, self._site.size, lambda: self.num_steps)
+        check_pace(scheduler, self._site.size, lambda: self._known_rounds and self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
         self._metric_warning = metric_warning(scheduler)
         self._state.add({} if state is None else state)
@@ -433,12 +446,21 @@ class Run(Loops):
                 "Trainer: in a new callback)"
             )
 
+    def _check_has_length(self) -> None:
+        if self._awaits_loop:
+            raise ConfigError(declaring.NO_LENGTH)
+
     def __enter__(self) -> Run:
         self._check_new()
         self._options.events.notices.enter()
-        self._watchdog = RankWatchdog(self._own)  # raises if the model is still not built
+        _ = self._own  # raises if the model is still not built
+        self._awaits_loop = self._wanted is None and not self._has_given_rounds
+        if self._awaits_loop:
+            return self
         if self._wanted is not None or self._loader is not None:
+            self._declare_length()
             self._own.position = Position(self._course(), self._site.broadcast)
+        self._watchdog = RankWatchdog(self._own)
         self._is_inside = True
         try:
             self._own.begin()
@@ -477,7 +499,7 @@ class Run(Loops):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._finish(error)
+        self.finish(error)
 
     def start(self) -> Run:
         """Enter the run without a `with`, and return it. Call `finish` after the training loop.
@@ -487,6 +509,8 @@ class Run(Loops):
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
         self.__enter__()
+        if self._awaits_loop:
+            return self
         self._started_in = threading.current_thread()
         self._at_exit.callback(self._finish_at_exit, os.getpid(), _uncaught())
         # Functions of `atexit` run too late: Python first waits for the network thread.
@@ -503,6 +527,10 @@ class Run(Loops):
         """
         if self._has_left:
             return
+        if error is None:
+            self._check_has_length()
+        elif self._awaits_loop or (self._wanted is not None and not self._is_inside):
+            return  # it has not come as far as joining
         if not self._is_inside:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         self._finish(error)
@@ -577,6 +605,7 @@ class Run(Loops):
         stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
+        self._check_has_length()
         _check_closure(self._method, is_given=callable(loss))
         self._num_step_calls += 1
         if self._own.position is not None:
@@ -621,6 +650,7 @@ class Run(Loops):
         rank 0 counts. Raises `ConfigError` before `with`, and for anything but numbers by name.
         """
         numbers = checked_values(values)
+        self._check_has_length()
         if not (self._is_inside or self._has_left):
             raise ConfigError("run.log is for a run under way, inside `with gm.join(...)`")
         if self._process is None:
@@ -676,7 +706,7 @@ class Run(Loops):
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
         at_most_s = allowance_s(at_most)
-        if not self._is_inside:
+        if not (self._is_inside or self._awaits_loop):
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         process = self._process
         busy = (
@@ -701,8 +731,10 @@ class Run(Loops):
 
     @property
     def method(self) -> Method:
-        """The run's method, with the values that `outer="auto"` stands for; known before `with`."""
+        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
         run = self._run_settings()
+        if not (run.rounds or run.outer):
+            return self._method
         method = resolve_outer(self._method, run.workers, run.rounds, run.outer)
         return with_former_defaults(method, run.former_defaults)
 
@@ -718,12 +750,23 @@ class Run(Loops):
 
     @property
     def num_rounds(self) -> int:
-        """Rounds of the whole run; can be read before `with`, like `worker`."""
-        return self._reservation().num_rounds
+        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
+        if not self._known_rounds:
+            raise ConfigError(declaring.LENGTH_UNKNOWN)
+        return self._known_rounds
+
+    @property
+    def _has_given_rounds(self) -> bool:
+        return self._run_settings().has_given_rounds
+
+    @property
+    def _known_rounds(self) -> int:
+        """The run's rounds; 0 while they depend on a length that this program has yet to name."""
+        return self._settings.rounds if self._has_given_rounds or self._agreed else 0
 
     @property
     def num_steps(self) -> int:
-        """The steps of all rounds, the length for learning-rate schedules; known before `with`.
+        """The steps of all rounds, the length for learning-rate schedules; see `num_rounds`.
 
         A worker does fewer if its method skips steps, and any number if `tokens` end the run.
         """
@@ -793,10 +836,42 @@ class Run(Loops):
         return self._site.rank, self._site.size
 
     def _site_batches(self, own: int) -> tuple[int, ...]:
-        return (own,) * self.num_workers
+        return tuple(site.batch for site in self._site_data(SiteData(batch=own), is_final=False))
+
+    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
+        self._declared_data = own
+        stage = Stage.ACCUMULATION if is_final else Stage.BATCH
+        asked = Declaration(worker=self.worker, stage=stage, data=own)
+        return declaring.declare(asked, self._options, self._site).agreement.sites
+
+    def _declare_length(self) -> None:
+        """Agree with the other sites on the length, and take the rounds that the run then has."""
+        if self._loader is not None:
+            self._loader.batching()  # which declares the data
+        planned = self._reservation().num_workers
+        length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
+        asked = Declaration(
+            worker=self.worker,
+            stage=Stage.START,
+            data=self._declared_data,
+            length=length,
+            yields_to_rounds=self._yields_to_rounds,
+        )
+        answer = declaring.declare(asked, self._options, self._site)
+        self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
+        if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
+            notify_of_site(self._site, "length_overruled", text)
+        if not self._has_given_rounds and length is not None:
+            check_pace(self._given[2], self._site.size, lambda: length.steps)
 
     @contextlib.contextmanager
     def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
+        if self._is_inside or self._has_left:
+            raise ConfigError(
+                "`run.steps` and `run.epochs` start the run themselves, once, and it has been "
+                "started; write `run = gm.join(...)`, without `with` or `.start()`, and one loop"
+            )
         self._wanted = steps, epochs
         self.start()
         yield  # after an exception the run is left as `start` says, when its cause is known
@@ -804,9 +879,7 @@ class Run(Loops):
 
     def _course(self) -> Course:
         loader, inner_steps = self._loader, self._method.inner_steps
-        steps, epochs = self._wanted or (None, None)
-        if steps is None or -(-steps // inner_steps) != self.num_rounds:
-            steps = epochs = None
+        steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
         no_data = Batching(ENDLESS, (1,) * self.num_workers)
         return Course(
             batching=no_data if loader is None else loader.batching(),
@@ -830,12 +903,10 @@ class Run(Loops):
 
     def _reservation(self) -> Reserved:
         if self._reserved is None:
-            fields = self._site.broadcast(
-                lambda: self._thread.submit(asyncio.run, self._reserve()).result().model_dump()
-            )
+            reserved = ask_coordinator(self._options, self._site, self._reserve, Reserved)
             settings = self._site.broadcast(lambda: self._settings.model_dump(mode="json"))
             self._settings = RunSettings.model_validate(settings, strict=False)
-            self._reserved = Reserved(**fields)
+            self._reserved = reserved
         return self._reserved
 
     def _run_settings(self) -> RunSettings:
@@ -845,21 +916,17 @@ class Run(Loops):
     def _length(self) -> RunLength:
         return RunLength(self.num_steps, self.num_workers, self.tokens)
 
-    async def _reserve(self) -> Reserved:
+    async def _reserve(self, client: Client) -> Reserved:
         """Fetch the run's settings, and reserve a worker index until `_holder` is closed."""
         options = self._options
         index, self._credentials = own_credentials(options.certificates, options.worker)
-        client = Client(options.address, credentials=self._credentials, proxy=options.proxy)
-        try:
-            self._settings = await client.settings()
-            check_takes_programs(self._settings, options.address)
-            check_method(self._method, None, self._settings.rejoin_moments)
-            reserved, self._holder = await reserve_index(
-                client, listen=options.listen, advertise=options.advertise, worker=index
-            )
-            return reserved
-        finally:
-            await client.close()
+        self._settings = await client.settings()
+        check_takes_programs(self._settings, options.address)
+        check_method(self._method, None, self._settings.rejoin_moments)
+        reserved, self._holder = await reserve_index(
+            client, listen=options.listen, advertise=options.advertise, worker=index
+        )
+        return reserved
 
     def _on_result(self, done: Future[dict[str, Any]]) -> None:
         if not self._watchdog.ends_program:
@@ -912,7 +979,7 @@ class Run(Loops):
         self._main = asyncio.current_task()
         self._begun.set()
         options = self._options
-        reserved = self._reserved = self._reserved or await self._reserve()
+        reserved = self._reservation()
         self._own.length = self._length()
         if warning := length_warning(self._schedule_steps, self._own.length):
             notify("schedule_length", warning)

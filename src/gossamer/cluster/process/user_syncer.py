@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -23,9 +25,12 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.notices import notify
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+
+ASK_EVERY_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -35,6 +40,7 @@ class UserSyncerJob:
     method: Method
     training: Training
     settings: SharedSettings
+    takes_rounds: bool = False  # from the coordinator, in place of those of `training`
 
     result = "model"
     recipe = None
@@ -70,6 +76,20 @@ class UserSyncerJob:
 
 class UserSyncerProcess(SyncerProcess):
     """A syncer whose learners are users' programs; see `SyncerProcess` and `user_learners`."""
+
+    async def _open(self, stack: AsyncExitStack) -> None:
+        """Wait until the run's rounds are known, on which the outer values depend too."""
+        if not (rounds := (await self._client.settings()).rounds):
+            text = "this syncer waits until the programs have said how long they train"
+            notify("waits_for_length", text, severity="info")
+        while not rounds:
+            await asyncio.sleep(ASK_EVERY_S)
+            rounds = (await self._client.settings()).rounds
+        job = self._given_job
+        if isinstance(job, UserSyncerJob) and job.takes_rounds:
+            training = job.training.model_copy(update={"rounds": rounds})
+            self._given_job = replace(job, training=training)
+        await super()._open(stack)
 
     def _limits(self) -> Limits:
         """Return limits by this machine's memory, as the model's size is not known yet."""

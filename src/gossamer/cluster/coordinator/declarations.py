@@ -1,0 +1,187 @@
+"""The agreement on what a run's programs train: each site's batch, and one length.
+
+A site repeats its `Declaration` until all have come as far, or `min_workers` are enough. The
+agreement holds while any worker takes part: a site that comes later gets it at once. Once all
+have left, the next declarations replace it, so an edited program can continue a stopped run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.errors import ConfigError
+from gossamer.membership.length import rounds_for
+from gossamer.membership.lineage import is_abandoned, last_generation
+from gossamer.membership.protocol import Agreement, Declaration, Reached, SiteData, Stage
+from gossamer.membership.records import workers_of
+from gossamer.membership.spec import STOPPING, UNDECIDED, EventRefused
+from gossamer.membership.state_machine import RETURN_S, Membership
+
+FRESH_S = 10.0  # a site that has not repeated its declaration for so long may have ended
+
+
+class Declarations:
+    """The sites' declarations, and their agreement.
+
+    Args:
+        stored: the result of `dump`, or empty.
+        now: returns the time in seconds.
+
+    Attributes:
+        reached: the newest boundary that a site has told of, for sites with new disks.
+        absent: the planned sites that were waited for in vain.
+    """
+
+    def __init__(self, stored: Mapping[str, Any], now: Callable[[], float]) -> None:
+        agreed, reached = stored.get("agreed"), stored.get("reached")
+        self.agreed = Agreement.model_validate(agreed, strict=False) if agreed else None
+        self.reached = Reached.model_validate(reached, strict=False) if reached else None
+        self.absent: set[int] = set()
+        self._now = now
+        self._heard: dict[int, tuple[float, Declaration]] = {}
+        self._since_s: float | None = None  # of the present wait
+        self._note = ""
+
+    def dump(self) -> dict[str, Any]:
+        """Return what the store keeps, as JSON."""
+        kept = {"agreed": self.agreed, "reached": self.reached}
+        return {name: own.model_dump(mode="json") for name, own in kept.items() if own}
+
+    @property
+    def present(self) -> dict[int, Declaration]:
+        """The declarations of the sites that are about to join."""
+        oldest_s = self._now() - FRESH_S
+        return {site: own for site, (at_s, own) in self._heard.items() if at_s > oldest_s}
+
+    @property
+    def note(self) -> str:
+        """The reason for which sites wait here; empty if none does."""
+        return self._note if self.present else ""
+
+    def forget(self, worker: int) -> None:
+        """Drop a site's declaration, as it has joined, or a new process has its index."""
+        self._heard.pop(worker, None)
+
+    def answer(
+        self, own: Declaration, membership: Membership, settings: CoordinatorSettings
+    ) -> Agreement:
+        """Return the agreement as far as the site has asked. Raises `EventRefused`."""
+        if membership.is_stopping:
+            raise EventRefused(STOPPING, "the run was stopped", permanent=True)
+        members = [r.worker for r in workers_of(membership.seats) if r.alive and not r.settling]
+        if members and self.agreed is not None:
+            self.absent = set()
+            self._check_fits(own, self.agreed, members[0], settings)
+            sites = self.agreed.sites or _sites({own.worker: own}, settings)
+            return self.agreed.model_copy(update={"sites": sites})
+        for site, other in self.present.items():
+            if site != own.worker:
+                _check_same(own, other, has_rounds=settings.has_given_rounds)
+        if not self.present:
+            self._since_s = None
+        self._heard[own.worker] = self._now(), own
+        self.absent.discard(own.worker)
+        ready = {site: other for site, other in self.present.items() if other.stage >= own.stage}
+        if not members or membership.phase == "gathering":
+            self._wait_for_sites({*ready, *members}, membership)
+        agreement = Agreement(sites=_sites(ready, settings))
+        lengths = {other.length for other in ready.values()}
+        if own.stage < Stage.START or own.length is None or len(lengths) > 1:
+            return agreement
+        agreement = agreement.model_copy(update={"length": own.length})
+        return agreement.model_copy(
+            update={"rounds": self._rounds(agreement, membership, settings)}
+        )
+
+    def resumed_from(self, membership: Membership) -> Reached | None:
+        """Return the boundary at which the run is going to continue; None for a new run."""
+        saved = [reached for own in self.present.values() for reached in own.saved]
+        valid = [
+            own
+            for own in saved or filter(None, [self.reached])
+            if not is_abandoned(membership.rollbacks, own.generation, own.round)
+        ]
+        return max(valid, key=lambda own: (own.generation, own.round), default=None)
+
+    def _rounds(self, new: Agreement, membership: Membership, settings: CoordinatorSettings) -> int:
+        assert new.length is not None
+        is_same = self.agreed == new.model_copy(update={"rounds": settings.rounds})
+        if is_same and membership.generation >= last_generation(membership.rollbacks):
+            return settings.rounds or 0
+        is_by_tokens = settings.configuration.get("train", {}).get("tokens")
+        try:
+            return rounds_for(new.length, None if is_by_tokens else self.resumed_from(membership))
+        except ConfigError as error:
+            if settings.has_given_rounds:
+                return 0
+            raise EventRefused("length", str(error), permanent=True) from None
+
+    def _wait_for_sites(self, here: set[int], membership: Membership) -> None:
+        """Raise a temporary `EventRefused` until the run could begin with these sites."""
+        founding = membership.plan.founding
+        missing = {record.worker for record in workers_of(membership.awaited)} - here
+        self._since_s = self._now() if self._since_s is None else self._since_s
+        timeout_s = max(founding.start_timeout, RETURN_S if membership.base else 0.0)
+        is_due = missing <= self.absent or self._now() >= self._since_s + timeout_s
+        least = founding.min_workers
+        if not missing or (is_due and least is not None and len(here) >= least):
+            self.absent = set(range(membership.plan.num_workers)) - here
+            self._since_s, self._note = None, ""
+            return
+        names = ", ".join(map(str, sorted(missing)[:8])) + " and more" * (len(missing) > 8)
+        limit = f"after {timeout_s:g} s, {least} are enough"
+        self._note = (
+            f"{len(here)} of {len(here | missing)} are here; waiting for the batch size and length "
+            f"of worker {names} ({limit if least else 'cluster.min_workers would let fewer begin'})"
+        )
+        raise EventRefused(UNDECIDED, self._note, permanent=False)
+
+    @staticmethod
+    def _check_fits(
+        own: Declaration, agreed: Agreement, member: int, settings: CoordinatorSettings
+    ) -> None:
+        data = agreed.sites[member % len(agreed.sites)] if agreed.sites else None
+        running = Declaration(worker=member, stage=Stage.START, data=data, length=agreed.length)
+        _check_same(own, running, has_rounds=settings.has_given_rounds)
+
+
+def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> None:
+    """Raise `EventRefused` if two sites have different datasets or lengths."""
+    ours, theirs = own.data, other.data
+    if ours and theirs and ours.is_shared != theirs.is_shared:
+        text = (
+            f"run.prepare: worker {own.worker} has shard={ours.is_shared}, and worker "
+            f"{other.worker} has shard={theirs.is_shared}; give all sites the same"
+        )
+    elif ours and theirs and ours.is_shared and ours.examples != theirs.examples:
+        text = (
+            f"run.prepare: worker {own.worker} has {ours.examples or 'a stream of'} examples, and "
+            f"worker {other.worker} has {theirs.examples or 'a stream'}; give all sites the whole "
+            f"dataset, or pass `shard=False` if each has its own"
+        )
+    elif own.length and other.length and str(own.length) != str(other.length):
+        if has_rounds and own.yields_to_rounds:
+            return
+        text = (
+            f"worker {own.worker} asks for {own.length}, and worker {other.worker} for "
+            f"{other.length}; give all sites the same length (to change it, stop the run first)"
+        )
+    else:
+        return
+    raise EventRefused("length", text, permanent=True)
+
+
+def _sites(ready: Mapping[int, Declaration], settings: CoordinatorSettings) -> tuple[SiteData, ...]:
+    """Return each planned site's data; an absent one is like the first, by train.batch_sizes."""
+    known = {site: own.data for site, own in ready.items() if own.data is not None}
+    if not known:
+        return ()
+    first = min(known)
+    sizes = settings.configuration.get("train", {}).get("batch_sizes") or [1] * settings.workers
+    scale = known[first].batch / sizes[first % len(sizes)]
+    return tuple(
+        known.get(site) or known[first].model_copy(update={"batch": max(1, round(scale * size))})
+        for site, size in enumerate(sizes)
+    )

@@ -1,0 +1,117 @@
+"""A site's declaration of its batch and its length; see `cluster.coordinator.declarations`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.join.options import Options, ask_coordinator
+from gossamer.cluster.join.site import Site
+from gossamer.cluster.outcome import report_outcome
+from gossamer.cluster.storage.abandoned import read_rollbacks
+from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.selection import read_label
+from gossamer.errors import ConfigError, Interrupted
+from gossamer.membership.length import rounds_for
+from gossamer.membership.lineage import is_abandoned
+from gossamer.membership.protocol import (
+    SERIES_REPORTED,
+    Declaration,
+    Declared,
+    Length,
+    Pace,
+    Reached,
+    Stage,
+)
+from gossamer.methods.base import Method
+from gossamer.order.account import division_from_json
+from gossamer.outer.rule import outer_values_in
+from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import worker_folder
+
+NO_LENGTH = (
+    "this program names no length, and the run has no --rounds; loop over `run.steps(n)` or "
+    "`run.epochs(n)`, or start the run with --rounds N"
+)
+LENGTH_UNKNOWN = (
+    "the run has no --rounds, so `run.num_steps` and `run.num_rounds` are unknown until "
+    "`run.steps(n)` or `run.epochs(n)` starts it; use your own n (times `len(loader)` for epochs), "
+    "or start the run with --rounds N"
+)
+
+
+def length_of(steps: int, epochs: int | None, method: Method, num_workers: int) -> Length:
+    """Return a program's length, with the way in which the method makes rounds of it."""
+    pace: Pace = "long_last_round" if method.makes_own_steps else "short_last_round"
+    if method.is_asynchronous(num_workers):
+        pace = "asynchronous"
+    return Length(steps=steps, epochs=epochs, inner_steps=method.inner_steps, pace=pace)
+
+
+def declare(own: Declaration, options: Options, site: Site) -> Declared:
+    """Wait for the other sites, and return the answer on all ranks.
+
+    Raises `ConfigError` if this site differs from them, and `Interrupted` if the run is stopped.
+    """
+
+    async def ask(client: Client) -> Declared:
+        saved: tuple[Reached, ...] = ()
+        if own.stage == Stage.START and options.folder is not None:
+            home = Home.of(options.folder).below("", run_id=(await client.status()).run_id)
+            saved = _saved_in(home.folder, own.worker)
+        try:
+            return await client.declare(own.model_copy(update={"saved": saved}))
+        except Interrupted as stop:
+            report_outcome("stopped", str(stop))
+            raise
+
+    return ask_coordinator(options, site, ask, Declared)
+
+
+def _saved_in(run: Path, worker: int) -> tuple[Reached, ...]:
+    """Return the boundaries of a worker's checkpoints, which a coordinator may have forgotten."""
+    folder, found = worker_folder(run, worker), []
+    for rounds, checkpoint in sorted(complete(folder).items())[-SERIES_REPORTED:]:
+        label = read_label(checkpoint)
+        with suppress(KeyError, ValueError):  # a damaged one is reported when the worker joins
+            order = (label.get("schedule") or {}).get("order")
+            outer = outer_values_in((label.get("settings") or {}).get("method", {}))
+            reached = Reached(
+                generation=label.get("generation", 0),
+                round=rounds,
+                step=label["steps_completed"],
+                epoch_steps=order and division_from_json(order["division"]).batching.epoch_steps,
+                outer=None if outer is None else (outer[0], outer[1]),
+            )
+            rollbacks = read_rollbacks([run, folder], label["run_id"])
+            if not is_abandoned(rollbacks, reached.generation, rounds):
+                found.append(reached)
+    return tuple(found)
+
+
+def fitting_length(answer: Declared) -> Length | None:
+    """Return the sites' common length, unless a given --rounds asks for another one."""
+    length, rounds = answer.agreement.length, answer.settings.rounds
+    with suppress(ConfigError):
+        if length and (rounds == answer.agreement.rounds or rounds == rounds_for(length)):
+            return length
+    return None
+
+
+def overruled_warning(own: Length, answer: Declared, planned_steps: int) -> str | None:
+    """Return a warning if --rounds or train.tokens decide otherwise than the program."""
+    run, fitting = answer.settings, fitting_length(answer)
+    if run.tokens is not None:
+        return (
+            f"this program asks for {own}, but train.tokens = {run.tokens:g} decides when the run "
+            f"ends; leave that setting out for the program's length"
+        )
+    if own == fitting:
+        return None
+    steps = planned_steps if fitting is None else fitting.steps
+    epochs = f" ({steps * own.epochs / own.steps:.3g} epochs)" if own.epochs else ""
+    return (
+        f"this program asks for {own}, but --rounds {run.rounds} decides: the run has {steps} "
+        f"steps{epochs}; leave --rounds out for the program's length"
+    )

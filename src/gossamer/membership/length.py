@@ -1,0 +1,41 @@
+"""The number of rounds that a program's length needs, from the run's beginning or a checkpoint."""
+
+from __future__ import annotations
+
+import math
+from fractions import Fraction
+
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import Length, Reached
+
+
+def rounds_for(length: Length, reached: Reached | None = None) -> int:
+    """Return the rounds that are done, plus those for the remaining steps.
+
+    After a change of the batches the count may be one too low; the last round takes what is left.
+    Raises `ConfigError` if more steps are done, or too few remain for the method.
+    """
+    done, step, margin = 0, Fraction(0), 0
+    if reached is not None:
+        done, step = reached.round, Fraction(reached.step)
+        if length.epochs and reached.epoch_steps:
+            step *= Fraction(length.steps, length.epochs * reached.epoch_steps)
+            margin = int(step != reached.step and reached.step % reached.epoch_steps > 0)
+    if step > length.steps:
+        raise ConfigError(
+            f"the program asks for {length}, and the run has done {math.ceil(step)} steps; ask for "
+            f"as many or more, or begin a new run in another folder"
+        )
+    if step == length.steps:
+        return done
+    left, inner_steps = length.steps - math.ceil(step), length.inner_steps
+    if length.pace == "asynchronous":  # its rounds end at multiples of H, whatever came before
+        return max(done + 1, math.ceil(length.steps / inner_steps))
+    if length.pace == "short_last_round":
+        return done + max(1, math.ceil(left / inner_steps))
+    if left - margin < inner_steps:
+        raise ConfigError(
+            f"the program has {left} steps to do, and this method needs a whole round of "
+            f"{inner_steps}; train for longer, or lower inner_steps"
+        )
+    return done + (left - margin) // inner_steps
