@@ -185,6 +185,7 @@ class SiteData(Message):
     """A site's prepared loader."""
 
     batch: Positive  # over the site's ranks
+    ranks: Positive = 1  # data-parallel ones
     accumulate: Positive = 1
     examples: Counter | None = None  # None: unknown
     is_shared: bool = True  # all sites have this dataset

@@ -14,4 +14,6 @@ out the places that are due, and that no site holds or has done. A round is thus
 data: while a site is away the others do more steps in each round, and the run keeps its number of
 rounds and its learning-rate schedule. *Asynchronous* sites, the learners of Decoupled DiLoCo, ask
 for all of their places, so that fast ones do more, and use their shards only without a coordinator.
+
+With streams and a site's own data the places only count steps, and a `cursor` has the position.
 """

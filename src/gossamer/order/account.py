@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Batching, Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
@@ -25,7 +26,7 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
     ):
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
-    return new, new.due_by(step)
+    return new, new.due_by(step) | cursors_in(Ranges.of(saved["done"] if saved else ()))
 
 
 class Account:

@@ -43,7 +43,7 @@ class Division:
     """The shards of all epochs from `first_step` on.
 
     Args:
-        stride: sites at the run's beginning; see `permutation.strided`.
+        stride, block: the sites and the first one's step at the run's beginning; see `strided`.
         rest: the places up to the end of `first_epoch` that were left at `first_step`.
         skipped_steps: the steps whose data rollbacks had skipped by then.
     """
@@ -54,11 +54,13 @@ class Division:
     first_step: int = 0
     first_epoch: int = 0
     skipped_steps: int = 0
+    block: int = 1
 
     @classmethod
     def of(cls, batching: Batching) -> Division:
         """Return the division of a new run."""
-        return cls(batching, len(batching.sizes), ((0, batching.examples),))
+        sizes = batching.sizes
+        return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0])
 
     def end_of(self, epoch: int) -> int:
         """Return the step at which an epoch is over."""
@@ -102,7 +104,7 @@ class Division:
             rescales: the run's step becomes the one that it would be had these batches been used
                 from the beginning, as the program derives its schedule from `len(loader)`.
         """
-        newest = done.spans[-1][1] - 1 if done.spans else 0
+        newest = max(0, done.spans[-1][1] - 1) if done.spans else 0
         epoch = newest // batching.examples
         rest = Ranges.between(0, (epoch + 1) * batching.examples) - done
         if rescales:

@@ -25,10 +25,11 @@ def shuffled(place: int, examples: int, seed: int) -> int:
             return index
 
 
-def strided(place: int, examples: int, stride: int) -> int:
+def strided(place: int, examples: int, stride: int, block: int = 1) -> int:
     """Return the index at a place, such that shard j of `stride` equal ones is `[j::stride]`.
 
-    The sites then pass through an unshuffled dataset together, as the ranks of DDP do.
+    The sites then pass through an unshuffled dataset together, as the ranks of DDP do. They take
+    turns after `block` indices, so that a sampler's batches can stay together.
     """
     place %= examples
     length, num_longer = divmod(examples, stride)
@@ -36,4 +37,6 @@ def strided(place: int, examples: int, stride: int) -> int:
         shard, number = divmod(place, length + 1)
     else:
         shard, number = divmod(place - num_longer, length)
-    return number * stride + shard
+    if number >= length - length % block:
+        block = 1
+    return (number // block * stride + shard) * block + number % block

@@ -36,6 +36,7 @@ class QueueSettings:
         step: the run's step at a boundary, from which the queue begins.
         last_step: the run's step at its end.
         prefetched: steps that the site's loader prepares ahead.
+        read: the position of the site's `Cursor`, if it has one.
     """
 
     division: Division
@@ -45,6 +46,7 @@ class QueueSettings:
     last_step: int
     inner_steps: int
     prefetched: int = 0
+    read: int = 0
 
 
 class StepQueue:
@@ -56,6 +58,7 @@ class StepQueue:
     Attributes:
         step: the run's step, of which the site's next step is a part.
         num_drawn: the first queued steps, of which the loop has batches; they keep their order.
+        read: the cursor's position after the counted steps; the loader advances it.
         trained, skipped: the places since the last `end_round`.
     """
 
@@ -63,6 +66,7 @@ class StepQueue:
         self.settings = settings
         self.step = self._queued_to = self._opened_to = min(settings.step, settings.last_step)
         self.num_drawn = 0
+        self.read = settings.read
         self.trained = self.skipped = NONE
         self._ask = ask
         self._queued: list[QueuedStep] = []

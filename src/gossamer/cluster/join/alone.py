@@ -24,12 +24,13 @@ from gossamer.cluster.join.evaluation import (
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
-from gossamer.cluster.join.tensor_parallel import ranks_per_batch
+from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.cluster.join.user_state import Stateful
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
+from gossamer.membership.protocol import SiteData
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.notices import notify
@@ -213,9 +214,12 @@ class AloneRun(Loops):
             raise ConfigError("this run has been entered; call `gm.join` again for another")
 
     def _data_rank(self) -> tuple[int, int]:
-        return self._rank, self._size
+        return data_rank(self._given_model, self._rank, self._size)
 
-    def _site_batches(self, own: int) -> tuple[int, ...]:
+    def _planned_sites(self) -> int:
+        return 1
+
+    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
         return (own,)
 
     def _queue(self) -> StepQueue | None:
@@ -228,6 +232,8 @@ class AloneRun(Loops):
     def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
         self._check_new()
         self._ranks_per_batch = ranks_per_batch(self._model, self._size)
+        if self._loader is not None:
+            self._loader.check_rank(*self._data_rank())
         batching = Batching(ENDLESS, (1,)) if self._loader is None else self._loader.batching()
         settings = QueueSettings(
             division=Division.of(batching),

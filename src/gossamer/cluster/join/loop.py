@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
-from functools import cache
 from numbers import Real
 from typing import Any
 
-from torch.utils.data import DataLoader
-
-from gossamer.cluster.join.loader import LoaderRun, PreparedLoader
+from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.errors import ConfigError
+from gossamer.membership.protocol import SiteData
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 
@@ -51,8 +49,12 @@ class Loops(ABC):
         """Return this process's index among the site's data-parallel ranks, and their number."""
 
     @abstractmethod
-    def _site_batches(self, own: int) -> tuple[int, ...]:
-        """Return the batch of each planned site, given this site's."""
+    def _planned_sites(self) -> int:
+        """Return the number of sites that the run was planned for."""
+
+    @abstractmethod
+    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        """Return the loader of each planned site, given this site's."""
 
     @abstractmethod
     def _training(self, steps: int, epochs: int | None) -> AbstractContextManager[None]:
@@ -66,10 +68,14 @@ class Loops(ABC):
     def _pass_step(self) -> None:
         """Count a step whose batches the loop has drawn and left out."""
 
-    def prepare(self, loader: DataLoader[Any]) -> PreparedLoader:
+    def prepare(self, loader: Iterable[Any], *, shard: bool = True) -> PreparedLoader:
         """Return a training loader that reads this rank's part of the run's data order.
 
         Give all sites the whole dataset. `len` of the result is a site's share of an epoch.
+
+        Args:
+            loader: a `DataLoader`, or a wrapper that has one as `.loader`.
+            shard: False if each site has data of its own, which only its ranks divide.
         """
         self._check_new()
         if self._loader is not None:
@@ -77,13 +83,17 @@ class Loops(ABC):
                 "run.prepare: the run has a loader already; prepare the training loader only"
             )
         rank, ranks = self._data_rank()
-        sizes = cache(lambda: self._site_batches(prepared.site_batch))
         run = LoaderRun(
-            seed=self.seed, site=self.worker, rank=rank, ranks=ranks, sizes=sizes, queue=self._queue
+            seed=self.seed,
+            site=self.worker,
+            sites=self._planned_sites(),
+            rank=rank,
+            ranks=ranks,
+            exchange=self._site_data,
+            queue=self._queue,
         )
-        prepared: PreparedLoader = PreparedLoader(loader, run)
-        self._loader = prepared
-        return prepared
+        self._loader = prepared_loader(loader, run, shard=shard)
+        return self._loader
 
     def epochs(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
         """Start the run, yield its epochs from the present one on, and finish it.
@@ -100,6 +110,7 @@ class Loops(ABC):
                 "run.prepare(loader)` first, or use `run.steps(n)`"
             )
         self._loader.accumulate = _count("accumulate", accumulate)
+        self._loader.use_epochs()
         return self._epochs(self._loader, count)
 
     def steps(self, count: int, *, accumulate: int = 1) -> Iterator[int]:

@@ -66,6 +66,7 @@ from gossamer.cluster.join.schedules import (
 )
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
+from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
 from gossamer.cluster.net.addresses import checked_data_port, join_address
@@ -833,10 +834,10 @@ class Run(Loops):
     # -------------------------------------------------------------------------------------- helpers
 
     def _data_rank(self) -> tuple[int, int]:
-        return self._site.rank, self._site.size
+        return data_rank(self._given[0], self._site.rank, self._site.size)
 
-    def _site_batches(self, own: int) -> tuple[int, ...]:
-        return tuple(site.batch for site in self._site_data(SiteData(batch=own), is_final=False))
+    def _planned_sites(self) -> int:
+        return self._reservation().num_workers
 
     def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
         """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
@@ -848,6 +849,7 @@ class Run(Loops):
     def _declare_length(self) -> None:
         """Agree with the other sites on the length, and take the rounds that the run then has."""
         if self._loader is not None:
+            self._loader.check_rank(*self._data_rank())
             self._loader.batching()  # which declares the data
         planned = self._reservation().num_workers
         length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
@@ -890,7 +892,8 @@ class Run(Loops):
             inner_steps=inner_steps,
             is_by_epochs=epochs is not None and self.tokens is None,
             is_asynchronous=self._method.is_asynchronous(self.num_workers),
-            shares_data=loader is not None,
+            shares_data=loader is not None and loader.cursor is None,
+            cursor=None if loader is None else loader.cursor,
         )
 
     def _queue(self) -> StepQueue | None:

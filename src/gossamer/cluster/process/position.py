@@ -11,9 +11,11 @@ from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
+from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.messages import Claim, Grant, Wish
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
+from gossamer.order.ranges import Ranges
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
@@ -31,6 +33,7 @@ class Course:
         steps: the run's step at its end; None: as many as `rounds` have.
         is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
         shares_data: places stand for examples that any site can train; otherwise only for steps.
+        cursor: of a loader whose examples only this site reads.
     """
 
     batching: Batching
@@ -42,6 +45,7 @@ class Course:
     is_by_epochs: bool
     is_asynchronous: bool
     shares_data: bool
+    cursor: Cursor | None = None
 
 
 class Position:
@@ -52,6 +56,7 @@ class Position:
     """
 
     claims: DataClaims
+    _done_at_entry: Ranges
 
     def __init__(self, course: Course, broadcast: Broadcast) -> None:
         self.course = course
@@ -69,8 +74,12 @@ class Position:
     ) -> None:
         """Continue from the state that the replica has. Raises `ConfigError` for other data."""
         course, saved = self.course, replica.schedule.get(_STORED)
+        old = division_from_json(saved["division"]).batching if saved else course.batching
+        is_same = saved and old.examples == course.batching.examples
+        if course.is_by_epochs and not is_same:  # as many epochs are done as with the old data
+            replica.steps_completed *= course.batching.epoch_steps
+            replica.steps_completed //= old.epoch_steps
         division, done = stored_order(saved, course.batching, replica.steps_completed)
-        is_same = saved and saved["division"]["batching"]["examples"] == course.batching.examples
         if replica.steps_completed and course.shares_data and not is_same:
             notify(
                 "data_changed",
@@ -96,6 +105,8 @@ class Position:
                 f"and the run has {claim.batching.examples}; give all sites the whole dataset, "
                 f"or pass `shard=False` if each has its own"
             )
+        self._check_size(replica.worker, claim.batching)
+        self._done_at_entry = Ranges(claim.done)
         replica.steps_completed = claim.step
         offset = 0 if course.is_asynchronous else claim.step - round_index * course.inner_steps
         last_step = course.steps or course.rounds * course.inner_steps + offset
@@ -105,8 +116,40 @@ class Position:
             "site": replica.worker,
             "step": claim.step,
             "last_step": last_step,
+            "read": self._read_at_entry(claim.division.skipped_steps),
         }
         replica.rounds_passed = self._rounds_passed(claim.step, last_step)
+
+    def _check_size(self, worker: int, batching: Batching) -> None:
+        course, sizes = self.course, batching.sizes
+        if not course.is_asynchronous and (planned := sizes[worker % len(sizes)]) != course.size:
+            effect = "smaller batches" if planned < course.size else "more steps in each round"
+            notify(
+                "batch_differs",
+                f"this site's steps have {course.size} examples, and its shard is cut for "
+                f"{planned}, so it gets {effect}; stop and resume the run to divide the data again",
+            )
+
+    def _read_at_entry(self, skipped_steps: int) -> int:
+        """Return the position of the site's cursor."""
+        if (cursor := self.course.cursor) is None:
+            return 0
+        if cursor.is_estimated(self._done_at_entry):
+            notify(
+                "stream_divided_again",
+                "the stream is now divided over other sites, ranks or loader processes; each goes "
+                "on from its share of what was read, so some examples are skipped or repeated",
+            )
+        return cursor.position(self._done_at_entry) + skipped_steps * self.course.size
+
+    def _end_round(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
+        """Return the places that are done with this round, and those that the site has skipped."""
+        course, (trained, skipped) = self.course, queue.end_round()
+        if not (course.shares_data or course.is_asynchronous):  # nobody makes up for others' steps
+            trained |= queue.settings.division.due_by(queue.step)
+        if course.cursor is not None:
+            trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
+        return trained, skipped
 
     async def pass_boundary(self, replica: Replica, round_index: int, *, is_last: bool) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
@@ -117,9 +160,10 @@ class Position:
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
-            claims.account.complete_round(round_index, queue.step, *queue.end_round())
+            claims.account.complete_round(round_index, queue.step, *self._end_round(queue))
             claims.has_news.set()
-            if is_last and self.course.shares_data:  # the run may resume without the other sites
+            has_data = self.course.shares_data or self.course.cursor is not None
+            if is_last and has_data:  # the run may resume without the other sites
                 await claims.send(until=lambda own: own.is_settled or self.course.is_asynchronous)
         replica.schedule[_STORED] = claims.account.state()
 

@@ -1,0 +1,266 @@
+"""The loader that `Run.prepare` returns: a user's `DataLoader`, in the run's data order."""
+
+from __future__ import annotations
+
+import itertools
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.process.position import ENDLESS
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import SiteData
+from gossamer.order.cursor import Cursor
+from gossamer.order.division import Batching
+from gossamer.order.queue import QueuedStep, StepQueue
+
+_STEPS_CHECKED = 3  # consecutive steps that show how many batches a loop draws for each
+_EMPTY_STEPS_MAX = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoaderRun:
+    """What a prepared loader needs to know of its run.
+
+    Args:
+        site, sites: this site's index, and the number of planned sites.
+        rank, ranks: this process among the site's data-parallel ranks, and their number.
+        exchange: returns each planned site's loader, given this site's; it may wait for them.
+        queue: returns the site's queue; None before and after the run.
+    """
+
+    seed: int
+    site: int
+    sites: int
+    rank: int
+    ranks: int
+    exchange: Callable[..., tuple[SiteData, ...]]
+    queue: Callable[[], StepQueue | None]
+
+
+class PreparedLoader(ABC):
+    """Yields this rank's batches for the rest of the run's present epoch.
+
+    Before and after the run it yields the site's shard of the first epoch, which counts for
+    nothing. Other attributes are those of the user's loader.
+
+    Attributes:
+        accumulate: batches in one step.
+        has_ended: the newest iteration has come to the end of its epoch.
+        cursor: of examples that only this site reads; None if any site can train them.
+        caveat: what cannot be guaranteed, for the user.
+    """
+
+    accumulate = site_batch = 1
+    has_ended = False
+    cursor: Cursor | None = None
+    caveat: str | None = None
+    _examples: int | None
+    _drops_last: bool
+    _is_by_epochs = False
+
+    def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
+        self._user, self._run, self._is_shared = user, run, shard
+        self.site_batch = batch * run.ranks
+        self._idle: list[Any] = []  # copies of the loader, which keep their persistent processes
+        self._sites: dict[bool, tuple[SiteData, ...]] = {}  # by whether they are final
+        self._queue: StepQueue | None = None  # that the counts below are of
+        self._num_drawn = self._num_trained = 0  # batches
+        self._backlogs = deque([0], _STEPS_CHECKED + 1)  # of drawn batches, after the last steps
+        self._num_empty_steps = 0
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._user.given, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_") or hasattr(PreparedLoader, name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._user.given, name, value)
+            self._idle.clear()
+
+    def __len__(self) -> int:
+        if self._examples is None:
+            raise TypeError("this loader reads a stream, which has no len()")
+        return self.batching(is_final=True in self._sites).epoch_steps * self.accumulate
+
+    def __bool__(self) -> bool:
+        return True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return nothing, for programs that save their loader: the run has its position."""
+        return {}
+
+    def load_state_dict(self, state: object) -> None:  # noqa: B027
+        """Do nothing; see `state_dict`."""
+
+    def use_epochs(self) -> None:
+        """Note that the program counts epochs, which then need a length."""
+        self._is_by_epochs = True
+
+    def check_rank(self, rank: int, ranks: int) -> None:
+        """Raise `ConfigError` if the site's data-parallel ranks have changed since `prepare`."""
+        if ranks != self._run.ranks or rank != self._run.rank:
+            raise ConfigError(
+                f"run.prepare: the data was divided over {self._run.ranks} ranks, and the model "
+                f"has {ranks} that are data-parallel; give the run its tensor-parallel model first"
+            )
+
+    @property
+    def site_data(self) -> SiteData:
+        """What the other sites learn of this loader."""
+        return SiteData(
+            batch=self.site_batch,
+            ranks=self._run.ranks,
+            accumulate=self.accumulate,
+            examples=self._examples,
+            is_shared=self._is_shared,
+        )
+
+    def batching(self, *, is_final: bool = True) -> Batching:
+        """Return the sizes of the data and of all sites' steps. Raises `ConfigError`.
+
+        Args:
+            is_final: `accumulate` is known; until then the others are assumed to have the same.
+        """
+        if is_final not in self._sites:
+            self._sites[is_final] = self._run.exchange(self.site_data, is_final=is_final)
+        sites = [(own, (own if is_final else self).accumulate) for own in self._sites[is_final]]
+        sizes = tuple(own.batch * count for own, count in sites)
+        counts = [self._examples] if self._is_shared else [own.examples for own, _ in sites]
+        examples = min(ENDLESS, sum(ENDLESS if count is None else count for count in counts))
+        if examples == ENDLESS and self._is_by_epochs:
+            raise ConfigError(
+                "run.epochs: a stream has no length; give it `__len__`, or use `run.steps(n)`"
+            )
+        if examples < (needed := sum(sizes) if self._drops_last else 1):
+            raise ConfigError(
+                f"run.prepare: the dataset has {examples} examples, and one step needs "
+                f"{needed}; give more data, or use smaller batches or `drop_last=False`"
+            )
+        least = max(own.ranks * count for own, count in sites)
+        return Batching(examples, sizes, least, self._drops_last)
+
+    @property
+    def prefetched_steps(self) -> int:
+        """The steps whose batches the loader's processes prepare ahead."""
+        loader = self._user.loader
+        batches = loader.num_workers * (loader.prefetch_factor or 0) + self._user.is_wrapped
+        return -(-batches // self.accumulate)
+
+    @property
+    def has_drawn_step(self) -> bool:
+        """Whether the loop has drawn all batches of a step that is not counted yet."""
+        self._follow()
+        return self._num_drawn - self._num_trained >= self.accumulate
+
+    def count_step(self) -> int | None:
+        """Count the oldest drawn batches as trained, and return this rank's examples in them.
+
+        Returns None if they are no whole step. Raises `ConfigError` if the loop's steps do not fit
+        its batches.
+        """
+        if not self.has_drawn_step:
+            self._num_empty_steps += 1
+            if self._num_empty_steps > _EMPTY_STEPS_MAX + self.accumulate:
+                raise ConfigError(
+                    "run.step: this loop draws no batches from the loader that `run.prepare` "
+                    "returned; write `loader = run.prepare(loader)`, and iterate over that"
+                )
+            return None
+        self._num_empty_steps = 0
+        self._num_trained += self.accumulate
+        self._backlogs.append(self._num_drawn - self._num_trained)
+        growth = [after - before for before, after in itertools.pairwise(self._backlogs)]
+        if self._num_trained == _STEPS_CHECKED * self.accumulate and min(growth) > 0:
+            drawn = self.accumulate + growth[-1]
+            raise ConfigError(
+                f"run.step: this loop draws {drawn} batches for each step, not {self.accumulate}; "
+                f"pass `accumulate={drawn}` to `run.epochs` or `run.steps`"
+            )
+        assert self._queue is not None
+        step = self._queue.peek(0)
+        assert step is not None
+        return self._count(self._queue, step)
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch in self._iterate():
+            yield self._user.placed(batch)
+
+    def _iterate(self) -> Iterator[Any]:
+        if self._follow() is None:
+            for batch in self._preview():
+                yield batch
+                if self._follow() is not None:  # the program drew its first batch before the run
+                    break
+        # A loop that looks ahead into the next epoch has yet to count its last step. Any other
+        # batches that are drawn and not counted were only looked at, and come again.
+        backlog = self._num_drawn - self._num_trained
+        is_ahead = self.has_ended and backlog <= self._backlogs[-1] + self.accumulate
+        self._num_drawn = self._num_trained + (backlog if is_ahead else 0)
+        self.has_ended = False
+        epoch = None
+        while (queue := self._follow()) is not None:
+            step = self._next_step(queue, self._num_drawn)
+            run = queue.settings
+            is_cut = run.division.end_of(epoch or 0) > run.last_step and not self._is_by_epochs
+            if step is None and (epoch is None or is_cut):
+                # The loop looks ahead beyond the run's last step, and would fail or spin.
+                yield from itertools.takewhile(lambda _: self._follow() is queue, self._preview())
+            if step is None or epoch not in (None, step.epoch):
+                break
+            epoch = step.epoch
+            yield from self._draw(queue, epoch)
+        self.has_ended = True
+
+    def _follow(self) -> StepQueue | None:
+        """Return the site's queue; a new one begins at another position, with nothing drawn."""
+        if (queue := self._run.queue()) is not self._queue:
+            self._queue, self._num_drawn, self._num_trained = queue, 0, 0
+        return queue
+
+    def _next_step(self, queue: StepQueue, number: int) -> QueuedStep | None:
+        """Return the step of a batch that the loop is about to draw."""
+        index, within = divmod(number - self._num_trained, self.accumulate)
+        if index and not within:
+            queue.top_up(index - 1)
+        return queue.peek(index)
+
+    def _draw(self, queue: StepQueue, epoch: int) -> Iterator[Any]:
+        """Yield an epoch's batches, until the queue differs from what was prefetched."""
+        number = self._num_drawn  # its own count, as the loop may begin another iteration meanwhile
+        batches = self._fetch(queue, epoch, number)
+        while self._follow() is queue and number >= self._num_trained:
+            self._num_drawn = number
+            step = self._next_step(queue, number)
+            fetched, batch = next(batches, (None, None))
+            if fetched is None or fetched is not step:
+                return
+            self._num_drawn = number = number + 1
+            queue.num_drawn = -(-(number - self._num_trained) // self.accumulate)
+            yield batch
+
+    def _ahead(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[int, QueuedStep]]:
+        """Yield the numbers of an epoch's known batches from `first` on, with their steps."""
+        for number in itertools.count(first):
+            step = queue.peek((number - self._num_trained) // self.accumulate)
+            if step is None or step.epoch != epoch:
+                return
+            yield number, step
+
+    @abstractmethod
+    def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
+        """Yield the steps of `_ahead`, with their batches."""
+
+    @abstractmethod
+    def _preview(self) -> Iterator[Any]:
+        """Yield the batches with which a new run begins."""
+
+    @abstractmethod
+    def _count(self, queue: StepQueue, step: QueuedStep) -> int:
+        """Advance the cursor over a trained step, and return this rank's examples in it."""

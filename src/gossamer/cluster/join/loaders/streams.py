@@ -1,0 +1,196 @@
+"""A rank's part of a stream, as numbered batches that go on from pass to pass.
+
+A stream is an `IterableDataset`, or a sampler without a length. A position is found by reading up
+to it: from the start, which also restores a shuffle buffer, or from a *bookmark*, a saved state.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
+
+from gossamer.cluster.join.loaders.sampling import generators_kept, sampler_at
+from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.errors import ConfigError
+from gossamer.notices import notify
+
+BOOKMARK_EVERY = 1000  # batches
+_UNEVEN_SHARDS_MIN = 8  # for each reader; with fewer, one more shard is too unequal a part
+_KEPT = 4  # batches that a loop may look at and draw again
+
+
+def length_of(own: Any) -> int | None:
+    """Return the length of a dataset or sampler; None if it has none."""
+    try:
+        return len(own)
+    except (TypeError, NotImplementedError):
+        return None
+
+
+class _Strided(IterableDataset[Any]):
+    """Every `count`th item of an iterable."""
+
+    def __init__(self, whole: Any, index: int, count: int) -> None:
+        self._whole, self._index, self._count = whole, index, count
+
+    def __iter__(self) -> Iterator[Any]:
+        # Loader processes begin at different readers, who thus share their odd items.
+        process = get_worker_info()
+        first = (self._index + (0 if process is None else process.id)) % self._count
+        return itertools.islice(self._whole, first, None, self._count)
+
+    # A `worker_init_fn` reads and sets attributes of what it takes to be the user's dataset.
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name.endswith("state_dict"):
+            raise AttributeError(name)
+        return getattr(self._whole, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in ("_whole", "_index", "_count"):
+            vars(self)[name] = value
+        else:
+            setattr(self._whole, name, value)
+
+
+class Stream:
+    """Reads one part of a user's stream.
+
+    Args:
+        parts: (index, count) of the site among the sites, and of the rank among its ranks.
+
+    Attributes:
+        is_strided: it has too few shards, so that several readers read the same ones.
+    """
+
+    def __init__(self, user: UserLoader, parts: Sequence[tuple[int, int]], seed: int) -> None:
+        self._user, self._parts, self._seed = user, parts, seed
+        self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
+        self.is_strided = isinstance(self._part(), _Strided)
+        self._layout = str((parts, user.batch, user.loader.num_workers))
+        self._batches: Iterator[Any] | None = None
+        self._next = 0  # the number of the batch that `_batches` yields next
+        self._recent: deque[Any] = deque(maxlen=_KEPT)
+        self._bookmarks: dict[int, tuple[int, Any]] = {}  # by batch: its pass, and the state
+
+    @property
+    def has_bookmarks(self) -> bool:
+        """Whether the stream's state can be read in this process."""
+        user = self._user
+        is_stateful = hasattr(user.dataset, "state_dict") and not self._is_of_sampler
+        is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
+        return is_stateful and is_reached and not (self.is_strided or user.is_wrapped)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the bookmarks."""
+        return {self._layout: list(self._bookmarks.items())}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take the bookmarks, unless the stream was divided in another way."""
+        self._bookmarks = dict(state.get(self._layout, ()))
+
+    def batch(self, number: int) -> Any:
+        """Return a batch by its number. Raises `ConfigError` if this part is empty."""
+        if self._batches is None or number < self._next - len(self._recent):
+            self._next = max((at for at in self._bookmarks if at <= number), default=0)
+            self._batches = self._read(*self._bookmarks.get(self._next, (0, None)))
+            self._recent.clear()
+        if number - self._next > BOOKMARK_EVERY:
+            notify(
+                "stream_read_again",
+                f"reading {number - self._next} batches of the stream to find its position; a "
+                f"stream with `state_dict` and enough shards, in a StatefulDataLoader, seeks it",
+                severity="info",
+            )
+        if number > self._next:
+            with generators_kept():
+                self._read_until(number)
+        self._read_until(number + 1)
+        return self._recent[number - self._next]
+
+    def first_pass(self) -> Iterator[Any]:
+        """Return the batches of the first pass, without a change of position."""
+        return iter(self._loader(self._part()))
+
+    def _read_until(self, number: int) -> None:
+        assert self._batches is not None
+        for batch in itertools.islice(self._batches, max(0, number - self._next)):
+            self._recent.append(batch)
+            self._next += 1
+
+    def _read(self, first_pass: int, state: Any) -> Iterator[Any]:
+        part = self._part()
+        loader = self._loader(part)
+        stateful = loader if hasattr(loader, "state_dict") else part
+        for number in itertools.count(first_pass):
+            if hasattr(part, "set_epoch"):
+                part.set_epoch(number)
+            if state is not None:
+                stateful.load_state_dict(copy.deepcopy(state))
+            first = self._next
+            for batch in loader:
+                yield batch
+                if self._next % BOOKMARK_EVERY == 0 and self.has_bookmarks:
+                    # The one before stays, as the loop may not have trained this far.
+                    self._bookmarks = dict(list(self._bookmarks.items())[-1:])
+                    self._bookmarks[self._next] = number, copy.deepcopy(stateful.state_dict())
+            if first == self._next and state is None:
+                raise ConfigError(
+                    f"run.prepare: this rank's part of the stream gives no batch in pass "
+                    f"{number + 1}; it needs more examples, and an `__iter__` that begins again"
+                )
+            state = None
+
+    def _part(self) -> Any:
+        """Return a copy of the dataset or sampler that has this rank's items."""
+        user = self._user
+        if self._is_of_sampler:
+            part = sampler_at(user.keys, 0, self._seed)
+        else:
+            part = copy.copy(user.dataset)
+            if nodes_of(part) > 1:  # replaced, as a DistributedSampler is
+                part._distributed = None
+        for index, count in self._parts:
+            shards = 0 if isinstance(part, _Strided) else shards_of(part)
+            if (
+                count > 1
+                and shards
+                and (shards % count == 0 or shards > _UNEVEN_SHARDS_MIN * count)
+            ):
+                part = part.shard(num_shards=count, index=index % count, contiguous=False)
+            elif count > 1:
+                part = _Strided(part, index, count)
+        return part
+
+    def _loader(self, part: Any) -> Any:
+        user, seed = self._user, self._seed
+        if self._is_of_sampler or not self.is_strided:  # readers of the same items shuffle alike
+            for index, _ in self._parts:
+                seed = seed << 16 | index
+        if self._is_of_sampler:
+            return user.copy(user.dataset, part, seed)
+        keys = user.keys
+        if isinstance(keys, BatchSampler):
+            keys = copy.copy(keys)
+            keys.batch_size = user.batch
+        return user.copy(part, keys, seed)
+
+
+def nodes_of(stream: Any) -> int:
+    """Return the parts into which `datasets.distributed.split_dataset_by_node` has cut a stream."""
+    return getattr(getattr(stream, "_distributed", None), "world_size", 1)
+
+
+def declared_length(stream: Any) -> int | None:
+    """Return the examples that the metadata of a `datasets` stream has, before any filter."""
+    splits = getattr(getattr(stream, "info", None), "splits", None) or {}
+    return getattr(splits.get(str(getattr(stream, "split", ""))), "num_examples", 0) or None
+
+
+def shards_of(stream: Any) -> int:
+    """Return the shards of a stream that can be divided as those of `datasets` can; else 0."""
+    return getattr(stream, "num_shards", 0) if callable(getattr(stream, "shard", None)) else 0

@@ -1,0 +1,299 @@
+"""`run.prepare` with the loaders, samplers and streams of real programs, without a network."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.utils import data
+from torch.utils.data import DataLoader
+
+import gossamer as gm
+from gossamer.cluster.join.loaders import LoaderRun, prepared_loader, streams
+from gossamer.cluster.join.tensor_parallel import data_rank
+from gossamer.order.division import Division
+from gossamer.order.messages import Grant
+from gossamer.order.queue import QueueSettings, StepQueue
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")
+DATA = torch.arange(50)
+
+
+class Rank:
+    """A rank of one of two equal sites, with its queue of steps."""
+
+    def __init__(self, loader, site=0, rank=0, ranks=1, shard=True):
+        self.site, self.queue = site, None
+        run = LoaderRun(
+            seed=3, site=site, sites=2, rank=rank, ranks=ranks, queue=lambda: self.queue,
+            exchange=lambda own, is_final: (own, own),
+        )  # fmt: skip
+        self.loader = prepared_loader(loader, run, shard=shard)
+
+    def enter(self, last_step, step=0):
+        batching = self.loader.batching()
+        settings = QueueSettings(
+            division=Division.of(batching), site=self.site, size=batching.sizes[0], step=step,
+            last_step=last_step, inner_steps=5, read=step * batching.sizes[0],
+        )  # fmt: skip
+        self.queue = StepQueue(settings, lambda _: Grant())
+        return self
+
+    def step(self):
+        assert self.loader.count_step() is not None
+        self.queue.advance()
+        if self.queue.is_over:
+            self.queue = None
+
+    def epoch(self):
+        batches = []
+        for batch in self.loader:
+            batches.append((batch["n"] if isinstance(batch, dict) else batch).view(-1).tolist())
+            self.step()
+        return batches
+
+
+def epochs_of(make, ranks=1, **more):
+    """Return the batches of all ranks in each of two epochs."""
+    all_ = [Rank(make(), site, r, ranks, **more) for site in (0, 1) for r in range(ranks)]
+    for own in all_:
+        own.enter(2 * len(own.loader))
+    return [[batch for own in all_ for batch in own.epoch()] for _ in range(2)]
+
+
+def flat(batches):
+    return sorted(itertools.chain(*batches))
+
+
+class Prefetcher:
+    """Looks one batch ahead, and adds `shift` to each."""
+
+    def __init__(self, loader, shift):
+        self.loader, self.shift = loader, shift
+
+    def __iter__(self):
+        for batch, _ in itertools.pairwise(itertools.chain(self.loader, [None])):
+            yield batch + self.shift
+
+
+class Negating(DataLoader):
+    def __iter__(self):
+        return (-batch for batch in super().__iter__())
+
+
+def stateful(*given, **more):
+    return pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(*given, **more)
+
+
+def accelerated(loader, **more):
+    prepare = pytest.importorskip("accelerate.data_loader").prepare_data_loader
+    return prepare(loader, num_processes=2, process_index=1, **more)
+
+
+def in_batches():
+    return data.BatchSampler(data.RandomSampler(DATA), 4, False)
+
+
+SHUFFLING = {
+    "subclass": lambda: Negating(-DATA, 4, True),
+    "wrapper": lambda: Prefetcher(DataLoader(DATA - 7, 4, True), 7),
+    "distributed": lambda: DataLoader(DATA, 4, sampler=data.DistributedSampler(DATA, 2, 1)),
+    "batch sampler": lambda: DataLoader(DATA, batch_sampler=in_batches()),
+    "batched keys": lambda: DataLoader(DATA, None, sampler=in_batches()),
+    "subset": lambda: DataLoader(range(-9, 70), 4, sampler=data.SubsetRandomSampler(range(9, 59))),
+    "stateful": lambda: stateful(DATA, 4, True),
+    "accelerate": lambda: accelerated(DataLoader(DATA, 4, True), use_seedable_sampler=True),
+    "split batches": lambda: accelerated(DataLoader(DATA, 8, True), split_batches=True),
+}
+
+
+@pytest.mark.parametrize("kind", SHUFFLING)
+def test_all_ranks_together_read_each_example_once_in_a_new_order(kind, notices):
+    first, second = epochs_of(SHUFFLING[kind], ranks=2)  # the last step has 2 examples for 4 ranks
+    assert flat(first) == flat(second) == list(range(50)) and first != second
+    assert max(map(len, first)) == 4 and not notices.codes
+
+
+def test_a_dataset_of_whole_batches_is_divided_by_them():
+    first, _ = epochs_of(lambda: DataLoader(DATA.view(10, 5), batch_size=None))
+    assert sorted(first) == DATA.view(10, 5).tolist()
+
+
+def test_attributes_are_those_of_the_programs_loader():
+    Rank(SHUFFLING["distributed"]()).loader.sampler.set_epoch(3)
+    rank = Rank(Prefetcher(DataLoader(DATA, 5), 0)).enter(10)
+    assert flat(rank.epoch()) == list(range(0, 50, 2))
+    rank.loader.shift = 1
+    assert flat(rank.epoch()) == list(range(1, 50, 2))
+
+
+def test_accelerate_leaves_a_prepared_loader_alone_and_its_batches_reach_the_device(monkeypatch):
+    accelerate = pytest.importorskip("accelerate")
+    monkeypatch.setattr(accelerate.state.AcceleratorState, "_shared_state", {})
+    accelerator, loader = accelerate.Accelerator(cpu=True), Rank(DataLoader(DATA, 5)).loader
+    assert accelerator.prepare(loader) is loader
+    accelerator.state.device = torch.device("meta")
+    assert next(iter(loader)).is_meta
+
+
+def with_noise(examples):
+    return torch.tensor(examples) + (random.random() + torch.rand(1)) / 4
+
+
+@pytest.mark.parametrize(
+    ("make", "settings"),
+    [
+        (DataLoader, {}),
+        (stateful, {"persistent_workers": True}),
+        (DataLoader, {"persistent_workers": True, "multiprocessing_context": "spawn"}),
+    ],
+)
+@pytest.mark.processes
+def test_loader_processes_give_the_same_augmented_batches_after_going_back(make, settings):
+    spawns = "multiprocessing_context" in settings
+    collate = None if spawns else with_noise
+    rank = Rank(make(range(50), 4, True, num_workers=2 - spawns, collate_fn=collate, **settings))
+    first, second = rank.enter(21).epoch(), rank.epoch()
+    next(iter(rank.loader))
+    assert rank.enter(21, step=3).epoch() == first[3:] and rank.epoch() == second
+    assert len({int(value) for value in flat(first)}) == 25
+
+
+class Grouped(data.Sampler):
+    """Groups of four consecutive indices in a random order, divided over ranks."""
+
+    def __init__(self, as_batches=False, num_replicas=1):
+        self.as_batches, self.num_replicas, self.rank = as_batches, num_replicas, 0
+        self.groups = torch.arange(48).view(12, 4).tolist()
+
+    def __iter__(self):
+        random.shuffle(self.groups)
+        own = self.groups[self.rank :: self.num_replicas]
+        return iter(own) if self.as_batches else itertools.chain(*own)
+
+    def __len__(self):
+        return (12 if self.as_batches else 48) // self.num_replicas
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("as_batches", [False, True])
+def test_a_custom_sampler_keeps_its_batches_and_is_named(as_batches, replicas, notices):
+    def make():
+        own = Grouped(as_batches, replicas)
+        return DataLoader(DATA, batch_sampler=own) if as_batches else DataLoader(DATA, 4, None, own)
+
+    before = random.getstate()
+    first, second = epochs_of(make, ranks=2)
+    assert sorted(first) == sorted(second) == Grouped().groups and first != second
+    assert "Grouped" in notices.texts("order_not_guaranteed")[0] and random.getstate() == before
+
+
+def test_a_weighted_sampler_keeps_its_weights():
+    sampler = data.WeightedRandomSampler([9, 1, 0], 400, generator=torch.Generator())
+    counts = Counter(flat(epochs_of(lambda: DataLoader(range(3), 4, sampler=sampler))[0]))
+    assert counts[0] + counts[1] == 400 and 20 < counts[1] < 60
+
+
+def test_a_sites_own_data_is_divided_only_over_its_ranks():
+    first, second = epochs_of(lambda: DataLoader(DATA, 4, True), ranks=2, shard=False)
+    assert flat(first[:14]) == flat(second[14:]) == list(range(50)) and first != second
+
+
+class Counting(data.IterableDataset):
+    def __iter__(self):
+        return iter(range(48))
+
+
+def stream_of(shards):
+    rows = pytest.importorskip("datasets").Dataset.from_dict({"n": list(range(48))})
+    return rows.to_iterable_dataset(shards)
+
+
+STREAMS = {
+    "shards": lambda: DataLoader(stream_of(4).shuffle(1, buffer_size=8), 4),
+    "shards in processes": lambda: DataLoader(stream_of(4).repeat(None), 4, num_workers=1),
+    "too few": lambda: DataLoader(stream_of(1), 4),
+    "plain": lambda: DataLoader(Counting(), 4),
+    "accelerate": lambda: accelerated(DataLoader(Counting(), 4)),
+    "sampler": lambda: DataLoader(DATA, 4, sampler=Counting()),
+}
+
+
+@pytest.mark.parametrize("kind", STREAMS)
+@pytest.mark.processes
+def test_a_stream_is_divided_begins_again_and_resumes(kind, notices):
+    ranks = [Rank(STREAMS[kind](), site, rank, 2) for site in (0, 1) for rank in (0, 1)]
+    assert ("order_not_guaranteed" in notices.codes) != kind.startswith("shards")
+    read = [rank.enter(6).epoch() for rank in ranks]
+    for part in (slice(3), slice(3, 6)):
+        assert flat(batch for own in read for batch in own[part]) == list(range(48))
+    assert Rank(STREAMS[kind](), 1, 1, 2).enter(6, step=4).epoch() == read[3][4:]
+    assert ranks[0].enter(6, step=1).epoch() == read[0][1:]
+
+
+@pytest.mark.parametrize("make", [DataLoader, stateful])
+def test_a_long_stream_resumes_from_a_bookmark(make, monkeypatch):
+    monkeypatch.setattr(streams, "BOOKMARK_EVERY", 5)
+    collated = []
+
+    def collate(rows):
+        collated.append(rows)
+        return data.default_collate(rows)
+
+    whole, first, second = (Rank(make(stream_of(4), 2, collate_fn=collate)) for _ in range(3))
+    expected, before = whole.enter(40).epoch(), first.enter(22).epoch()
+    second.loader.stream.load_state_dict(first.loader.stream.state_dict())
+    collated.clear()
+    assert before + second.enter(40, step=22).epoch() == expected and len(collated) == 20
+
+
+def test_epochs_of_a_stream_need_its_length():
+    sized = type("Sized", (Counting,), {"__len__": lambda self: 48})
+    assert list(map(flat, epochs_of(lambda: DataLoader(sized(), 5)))) == [list(range(48))] * 2
+    loader = Rank(DataLoader(Counting(), 4)).loader
+    loader.use_epochs()
+    with pytest.raises(gm.ConfigError, match=r"run\.steps"):
+        loader.batching()
+
+
+@pytest.mark.parametrize("steps", [3, 5])
+def test_a_loop_may_look_beyond_the_runs_last_step(steps):
+    rank = Rank(DataLoader(DATA, 5)).enter(steps)
+    batches = (batch for _ in range(steps // 5 + 1) for batch in rank.loader)
+    next(batches)
+    while rank.queue is not None:
+        assert len(next(batches)) == 5
+        rank.step()
+
+
+def test_bad_input_is_refused():
+    begun = DataLoader(DATA)
+    begun.iterator = iter(begun)
+    halving = type("Halving", (Prefetcher,), {"__iter__": lambda own: iter([*own.loader][::2])})
+    for given, words in [
+        (DATA, "got Tensor"),
+        (iter(begun), "needs a torch DataLoader"),
+        (begun, "has begun to read"),
+        (DataLoader([]), "no examples"),
+        (DataLoader(DATA, 30, drop_last=True), "one step needs 60"),
+        (DataLoader(Counting(), 30, drop_last=True), "gives no batch"),
+        (halving(DataLoader(DATA), 0), "one batch for each"),
+    ]:
+        with pytest.raises(gm.ConfigError, match=words):
+            Rank(given).enter(25).epoch()
+    with pytest.raises(gm.ConfigError, match="True or False"):
+        Rank(DataLoader(DATA), shard="no")
+
+
+@pytest.mark.parametrize(("tp_ranks", "expected"), [([0, 1], [0, 0, 1, 1]), ([0, 2], [0, 1, 0, 1])])
+def test_tensor_parallel_ranks_read_the_same_batches(tp_ranks, expected):
+    model = torch.nn.Linear(1, 1)
+    model.weight.placements = [SimpleNamespace(is_replicate=lambda: False)]
+    model.weight.device_mesh = SimpleNamespace(
+        mesh=torch.tensor(tp_ranks), shape=(2,), mesh_dim_names=["tp"]
+    )
+    assert [data_rank(model, rank, 4) for rank in range(4)] == [(own, 2) for own in expected]
